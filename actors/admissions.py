@@ -1,13 +1,12 @@
-"""New runs: the store admits a batch of tasks, and the new ones are claimed at once."""
+"""New runs: a batch of tasks is admitted and claimed in one write."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Sequence
 
-from agentraft_ray.actors.pending_runs import PendingRun, PendingRuns, shut_down_error
+from agentraft_ray.actors.pending_runs import OUTAGES, PendingRun, PendingRuns, shut_down_error
 from agentraft_ray.actors.pipelines import LoadedProgram
 from agentraft_ray.actors.rpc.client_messages import (
     SHARD_FULL,
@@ -17,19 +16,13 @@ from agentraft_ray.actors.rpc.client_messages import (
     SubmissionReplies,
     failure_of,
 )
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, NewRun, RunMeta
+from agentraft_ray.checkpoint.base import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.differences import conflict
-from agentraft_ray.runtime.logs import is_same
-from agentraft_ray.telemetry.tracing import traced, tracing
+from agentraft_ray.runtime.logs import PendingAdmission, is_same
 
 __all__ = ["Admissions"]
-
-_log = logging.getLogger("agentraft_ray")
-
-Claim = tuple[PendingRun, LoadedProgram, RunState, RunMeta]
 
 
 class Admissions:
@@ -96,61 +89,36 @@ class Admissions:
 
     async def _admit(self, client: str, tasks: Sequence[tuple[int, RunSubmission, LoadedProgram]]) -> dict[int, SubmissionAccepted]:
         """Have the store decide about every task: it is new, it is the one that has the id already, or another one has it."""
-        pending_runs, spans = self._pending_runs, tracing()
-        roots = [None if spans is None else spans.admission(program.plan, one.run_id, one.trace) for _, one, program in tasks]
+        pending_runs = self._pending_runs
         made = [
-            self._logs.admission(one.run_id, one.task, _plan(one, program), one.trace if root is None else root.context)  # type: ignore[arg-type]
-            for (_, one, program), root in zip(tasks, roots, strict=True)
+            PendingAdmission(self._logs, one.run_id, one.task, _plan(one, program), pending_runs.owner, one.trace)  # type: ignore[arg-type]
+            for _, one, program in tasks
         ]
-        new = [NewRun(state.run_id, wanted, stored, state.head) for wanted, stored, state in made]
-        pending_runs.admitting += len(new)
+        pending_runs.admitting += len(made)
         try:
-            admissions = await self._store.admit_many(new)
+            stored = await self._store.admit_many([admission.new for admission in made])
         finally:
-            pending_runs.admitting -= len(new)
+            pending_runs.admitting -= len(made)
         answers: dict[int, SubmissionAccepted] = {}
-        claims: list[Claim] = []
-        for (at, one, program), root, (_, _, state), admission in zip(tasks, roots, made, admissions, strict=True):
+        # New runs come first, with no wait between them: while the log of another is read, a recovery could take one and move it on.
+        for (at, one, program), admission, answer in sorted(zip(tasks, made, stored, strict=True), key=lambda three: _exists(three[2])):
             try:
-                if isinstance(admission, StoreError):
-                    raise admission
-                if not admission.created:
-                    await self._logs.refuse_another(one.run_id, one.task, program.plan, admission.meta)  # type: ignore[arg-type]
+                await admission.settle(answer)
             except AgentRaftError as error:
                 answers[at] = _refused(one.run_id, error)
+                if isinstance(answer, OUTAGES):  # it may be written, under a lease that keeps all others from it
+                    pending_runs.expect_closed(one.run_id)
                 continue
             answers[at] = SubmissionAccepted(one.run_id, admission.created)
-            if root is not None and admission.created:
-                root.end()
-            is_here = one.run_id in self._shard.runs or one.run_id in pending_runs.pending
-            if admission.created and not is_here:
-                pending_run = pending_runs.pending[one.run_id] = PendingRun(one.run_id, {client: one.listening}, program=program)
-                claims.append((pending_run, program, state, admission.meta))
+            if admission.is_claimed and one.run_id not in self._shard.runs and one.run_id not in pending_runs.pending:
+                pending_runs.adopt(PendingRun(one.run_id, {client: one.listening}), program, admission.state, admission.trace)
             else:
                 pending_runs.attach(one.run_id, client, one.listening, program)
-        if claims:
-            pending_runs.spawn(self._claim(claims))
         return answers
 
-    async def _claim(self, claims: Sequence[Claim]) -> None:
-        """Claim runs that were admitted just now; their logs need not be read."""
-        traces = [traced(program.plan, pending_run.run_id, state.trace) for pending_run, program, state, _ in claims]
-        made = [
-            self._logs.claim_entry(pending_run.run_id, self._pending_runs.owner, meta, 0, trace.context if trace is not None else "")
-            for (pending_run, _, _, meta), trace in zip(claims, traces, strict=True)
-        ]
-        answers: Sequence[object]
-        try:
-            answers = await self._store.append_many([entry for entry, _ in made])
-        except AgentRaftError as error:
-            _log.warning("%d new runs could not be claimed, their logs are read: %s", len(claims), error)
-            answers = [error] * len(claims)
-        for (pending_run, program, state, _), trace, (entry, record), answer in zip(claims, traces, made, answers, strict=True):
-            if isinstance(answer, Answer) and answer.kind is AnswerKind.APPENDED:
-                state.apply(record, entry.records[0])
-                self._pending_runs.adopt(pending_run, program, state, trace)
-            else:
-                self._pending_runs.fetch(pending_run)
+
+def _exists(answer: Admission | StoreError) -> bool:
+    return isinstance(answer, Admission) and not answer.created
 
 
 def _plan(one: RunSubmission, program: LoadedProgram) -> Plan:

@@ -1,6 +1,6 @@
-"""The store actor: everything that a deployment does to its store except appending to logs. New runs, leases, documents and deletions.
+"""The store actor: everything that a deployment does to its store except writing to logs: leases, documents and deletions.
 
-Coordinators append by themselves, so a run that was admitted does not wait for this actor. It has no state: the store gives every guarantee
+Coordinators write to logs themselves, so a run does not wait for this actor. It has no state: the store gives every guarantee
 (`checkpoint/`), and after a crash its callers send the same bytes again. Errors of ours cross its boundary as values.
 """
 
@@ -12,17 +12,16 @@ import time
 from collections.abc import Awaitable, Callable
 
 from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.remote_store import DRAINING, CallResult, StoreSpec, admitted, open_store, refusal_of
+from agentraft_ray.actors.remote_store import DRAINING, CallResult, StoreSpec, open_store, refusal_of
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.errors import AgentRaftError, StoreError
+from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["CheckpointStoreActor"]
 
 
 class CheckpointStoreActor(ControlledActor):
-    """Work: `admit`, `put_document`, `delete_run`. Control: the lease calls, which must not wait behind batches, and what
+    """Work: `put_document`, `delete_run`. Control: the lease calls, which must not wait behind work, and what
     every actor can be asked. A draining one finishes its calls and releases the server; leases are still served."""
 
     def __init__(self, spec: bytes, *, observing: bytes | None = None) -> None:
@@ -34,43 +33,29 @@ class CheckpointStoreActor(ControlledActor):
         self._opening: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._in_flight = 0
-        self._calls = self._admissions = self._refused = self._received_bytes = 0
+        self._calls = self._refused = self._received_bytes = 0
         self._calls_s = 0.0
 
     # --- work --------------------------------------------------------------------------------------------------------------
 
-    async def admit(self, batch: bytes) -> bytes:
-        """`list[NewRun]` with nonces -> the answers, see `store_messages.admissions_from`."""
-
-        async def work(store: RedisCheckpointStore) -> bytes:
-            self._admissions += len(news)
-            answers = await store.admit_many(news)
-            self._refused += sum(isinstance(answer, StoreError) for answer in answers)
-            return admitted(answers)
-
-        news: list[NewRun] = decode(batch, list[NewRun])
-        return await self._work(len(batch), work, lambda error: admitted([error] * len(news)))
-
     async def put_document(self, name: str, data: bytes) -> bytes:
-        """An `CallResult`."""
+        """A `CallResult`."""
 
         async def work(store: RedisCheckpointStore) -> bytes:
             await store.put_document(name, data)
             return encode(CallResult())
 
-        return await self._work(len(data), work, _refused)
+        return await self._work(len(data), work)
 
     async def delete_run(self, run_id: str) -> bytes:
-        """An `CallResult` with the bytes freed; 0 when sent again after it was done."""
+        """A `CallResult` with the bytes freed; 0 when sent again after it was done."""
 
         async def work(store: RedisCheckpointStore) -> bytes:
             return encode(CallResult(await store.delete_run(run_id)))
 
-        return await self._work(0, work, _refused)
+        return await self._work(0, work)
 
-    async def _work(
-        self, size: int, work: Callable[[RedisCheckpointStore], Awaitable[bytes]], refused: Callable[[AgentRaftError], bytes]
-    ) -> bytes:
+    async def _work(self, size: int, work: Callable[[RedisCheckpointStore], Awaitable[bytes]]) -> bytes:
         self.at_work()
         if self.is_draining:
             return DRAINING
@@ -82,7 +67,7 @@ class CheckpointStoreActor(ControlledActor):
             return await work(await self._opened())
         except AgentRaftError as error:
             self._refused += 1
-            return refused(error)
+            return _refused(error)
         finally:
             self._in_flight -= 1
             self._calls_s += time.monotonic() - began_at
@@ -116,15 +101,15 @@ class CheckpointStoreActor(ControlledActor):
     # --- control: another thread, another event loop -------------------------------------------------------------------------
 
     async def renew_lease(self, owner: str, ttl_s: float) -> bytes:
-        """An `CallResult`; refused with OwnershipLost where the lease was revoked."""
+        """A `CallResult`; refused with OwnershipLost where the lease was revoked."""
         return await self._control(lambda store: store.renew_lease(owner, ttl_s))
 
     async def release_lease(self, owner: str) -> bytes:
-        """An `CallResult`."""
+        """A `CallResult`."""
         return await self._control(lambda store: store.release_lease(owner))
 
     async def revoke_lease(self, owner: str) -> bytes:
-        """An `CallResult`."""
+        """A `CallResult`."""
         return await self._control(lambda store: store.revoke_lease(owner))
 
     async def _control(self, call: Callable[[RedisCheckpointStore], Awaitable[None]]) -> bytes:
@@ -140,7 +125,6 @@ class CheckpointStoreActor(ControlledActor):
         (`CommitTally`)."""
         own: Figures = {
             "calls": self._calls,
-            "admissions": self._admissions,
             "refused": self._refused,
             "received_bytes": self._received_bytes,
             "in_flight": self._in_flight,

@@ -313,7 +313,7 @@ class CoordinatorActor(ControlledActor):
             self.subscriptions.release()
             for breakers in self._breakers.values():
                 await breakers.close()
-            await self.owner.__aexit__()
+            await self.owner.leave()
             for task in list(self._tasks):
                 if task is not asyncio.current_task():
                     task.cancel()
@@ -351,7 +351,7 @@ class CoordinatorActor(ControlledActor):
                 await self.store.open()
                 is_restart = await self.failover.begin(self.owner.id)
                 self._know_workers(await self.failover.noted_groups())
-                await self.owner.__aenter__()
+                await self.owner.enter()
             except OUTAGES as error:
                 _log.warning("coordinator %d cannot start yet: %s", self.settings.index, error)
                 await asyncio.sleep(self.timings.others_poll_s)
@@ -461,7 +461,7 @@ class CoordinatorActor(ControlledActor):
             "waiting_appends": len(self.scheduler.appends),
             "cpu_s": time.process_time(),
         }
-        figures |= self.store.server.tally.figures()
+        figures |= self.store.tally.figures()
         figures.update((f"waiting:{group}", pool.waiting) for group, pool in self.pools.items())
         return figures
 

@@ -119,7 +119,7 @@ class Failover:
 
     async def resume_ended(self) -> None:
         """Resume the runs that have finished here, but are open in the store: it has lost their ends, as a replica that became the primary
-        without the last writes has."""
+        without the last writes has. Also those that were admitted although the store did not answer."""
         ended = self._pending_runs.ended
         if not ended:
             return
@@ -130,7 +130,8 @@ class Failover:
                 if isinstance(meta, RunMeta) and meta.status == "open":
                     del ended[run_id]
                     if self._pending_runs.pick_up([run_id]):
-                        _log.warning("run %s had finished, and the store has lost that; it continues", run_id, extra={"run_id": run_id})
+                        words = "run %s continues: the store has lost its end, or has admitted it without an answer"
+                        _log.warning(words, run_id, extra={"run_id": run_id})
 
     async def watch_others(self) -> None:
         """Loop: take over the runs of other coordinators whose leases have been gone for a while."""

@@ -6,7 +6,7 @@ import functools
 import inspect
 import pickle
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache
 from typing import Any
 
@@ -20,28 +20,29 @@ from agentraft_ray.runtime.naming import import_object
 __all__ = ["create"]
 
 
-def on_own_loop(actor_class: type[Any], control: Collection[str]) -> type[Any]:
-    """The class with its public async methods on its own loop, except those named in `control`, which run on Ray's loops."""
+def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
+    """The class that Ray gets: it holds an actor, and passes on the calls of its public async methods.
 
-    def init(self: Any, *args: Any, **kwargs: Any) -> None:
-        self.own_loop = EventLoopThread("agentraft work")
-        actor_class.__init__(self, *args, **kwargs)
-
-    methods: dict[str, Any] = {"__init__": init, "__module__": actor_class.__module__, "__doc__": actor_class.__doc__}
-    for name, method in inspect.getmembers(actor_class, inspect.iscoroutinefunction):
-        if not name.startswith("_") and name not in control:
-            methods[name] = _moved(method)
-    return type(actor_class.__name__, (actor_class,), methods)
-
-
-def with_private_arguments(actor_class: type[Any]) -> type[Any]:
-    """The class with a constructor that takes its arguments as `split` has made them."""
+    Ray wraps every method of its class for tracing, private ones too; an actor would pay for that whenever it calls itself.
+    With `has_own_loop`, all but the control calls run on an event loop in another thread. The arguments come as `split` has made them.
+    """
 
     def init(self: Any, half: bytes, other: bytes, *, observing: bytes | None = None) -> None:
-        actor_class.__init__(self, *joined(half, other), observing=observing)
+        self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
+        self.actor = actor_class(*joined(half, other), observing=observing)
 
-    methods = {"__init__": init, "__module__": actor_class.__module__, "__doc__": actor_class.__doc__}
-    return type(actor_class.__name__, (actor_class,), methods)
+    public = [name for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction) if not name.startswith("_")]
+    methods = {"__init__": init, "__module__": actor_class.__module__, **{name: _forwarding(name) for name in public}}
+    return type(actor_class.__name__, (), methods)
+
+
+def _forwarding(name: str) -> Callable[..., Awaitable[Any]]:
+    async def call(self: Any, *args: Any) -> Any:
+        work = getattr(self.actor, name)(*args)
+        return await (work if self.own_loop is None or name in _CONTROL else self.own_loop.wait(work))
+
+    call.__name__ = name
+    return ray.method(concurrency_group="control")(call) if name in _CONTROL else call
 
 
 def split(args: tuple[Any, ...]) -> tuple[bytes, bytes]:
@@ -73,14 +74,6 @@ def _combined(data: bytes, pad: bytes) -> bytes:
     return (int.from_bytes(data) ^ int.from_bytes(pad)).to_bytes(len(data))
 
 
-def _moved(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    @functools.wraps(method)
-    async def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return await self.own_loop.wait(method(self, *args, **kwargs))
-
-    return call
-
-
 CLASSES = {
     "store": "agentraft_ray.actors.checkpoint_store:CheckpointStoreActor",
     "breaker": "agentraft_ray.actors.breaker.actor:BreakerActor",
@@ -100,13 +93,8 @@ _WORK_CALLS_MAX = 10_000  # every caller holds a long poll or two; what is reall
 
 @cache
 def _remote(role: str) -> Any:
-    actor_class = import_object(CLASSES[role])
-    for method in _CONTROL:
-        if hasattr(actor_class, method):  # what `ray.method(concurrency_group=)` does, without Ray in the class itself
-            getattr(actor_class, method).__ray_concurrency_group__ = "control"
-    if role in _BLOCKED_BY_USERS:
-        actor_class = on_own_loop(actor_class, _CONTROL)
-    return ray.remote(concurrency_groups={"control": _CONTROL_CALLS_MAX})(with_private_arguments(actor_class))
+    actor_class = facade(import_object(CLASSES[role]), has_own_loop=role in _BLOCKED_BY_USERS)
+    return ray.remote(concurrency_groups={"control": _CONTROL_CALLS_MAX})(actor_class)
 
 
 def create(

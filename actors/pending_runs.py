@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections import OrderedDict
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
@@ -90,7 +91,7 @@ class PendingRuns:
         self.timings = timings or Timings()
         self.pending: dict[str, PendingRun] = {}
         self.stuck: dict[str, str] = {}  # runs whose pipeline is unknown here -> why
-        self.ended: dict[str, None] = {}  # the newest runs that have finished here
+        self.ended: OrderedDict[str, None] = OrderedDict()  # the newest runs of `expect_closed`
         self.known = AcknowledgedLogs(runs_max)
         self.recovery = Recovery(logs, owner, self.known)
         self.foreign: dict[str, PendingRun] = {}  # runs that a living owner works on
@@ -225,10 +226,14 @@ class PendingRuns:
             for client in live.clients:
                 self.subscriptions.put(client, failure_of(live.run_id, shut_down_error()))
         else:
-            self.ended[live.run_id] = None
-            if len(self.ended) > self.runs_max:
-                del self.ended[next(iter(self.ended))]
+            self.expect_closed(live.run_id)
         self.has_left.set()
+
+    def expect_closed(self, run_id: str) -> None:
+        """A run has finished here, or its admission got no answer. If the store has it open all the same, `Failover` resumes it."""
+        self.ended[run_id] = None
+        if len(self.ended) > self.runs_max:
+            self.ended.popitem(last=False)
 
     def fetch(self, pending_run: PendingRun) -> None:
         """Claim a pending run, and read its log, when its turn comes."""

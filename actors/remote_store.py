@@ -1,8 +1,7 @@
 """The store as a process of the cluster sees it: run logs directly on their server, the rest through the store actor.
 
-Any process may send an append: the server's script checks its id, its owner, its place and its head. Admissions, leases, documents
-and deletions are the actor's; a call of it that was lost is sent again, the very same bytes: nonces make the store answer as it did the
-first time. Messages are repeated unchanged, so nothing can be written twice.
+Any process may write to a log: the server's script checks the write. Leases, documents and deletions are the actor's; they are idempotent,
+so a call that was lost is sent again.
 """
 
 from __future__ import annotations
@@ -10,11 +9,8 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import random
-import secrets
 import socket
 import time
-from collections.abc import Iterator, Sequence
-from copy import copy
 from pathlib import Path
 from typing import Any, Literal
 
@@ -22,10 +18,10 @@ import msgspec
 
 from agentraft_ray import errors
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
-from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, Command, NewRun, RunMeta, RunPart, RunPlace, check_document
+from agentraft_ray.actors.rpc.messages import decode
+from agentraft_ray.checkpoint.base import check_document
 from agentraft_ray.checkpoint.connect import redact
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.places import data_directory
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
@@ -38,8 +34,6 @@ __all__ = [
     "ClusterStore",
     "ErrorValue",
     "StoreSpec",
-    "admissions_from",
-    "admitted",
     "error_from",
     "limits_of",
     "open_store",
@@ -62,20 +56,10 @@ class ErrorValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CallResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to a call that is no batch: a number where there is one to give (bytes freed), or why it was refused."""
+    """The answer to a call: a number where there is one to give (bytes freed), or why it was refused."""
 
     value: int = 0
     refusal: ErrorValue | None = None
-
-
-class _Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Answers to a batch of admissions; None where `refusals` has one."""
-
-    answers: list[tuple[bool, RunMeta] | None]
-    refusals: dict[int, ErrorValue]
-
-
-# --- errors ----------------------------------------------------------------------------------------------------------------
 
 
 def refusal_of(error: AgentRaftError) -> ErrorValue:
@@ -87,29 +71,6 @@ def refusal_of(error: AgentRaftError) -> ErrorValue:
 def error_from(refusal: ErrorValue) -> AgentRaftError:
     """The error that a refusal stands for; an unknown class, from another version, becomes a StoreError."""
     return _KINDS.get(refusal.kind, StoreError)(refusal.message, **refusal.fields)
-
-
-def _store_error_from(refusal: ErrorValue) -> StoreError:
-    error = error_from(refusal)
-    return error if isinstance(error, StoreError) else StoreError(str(error), **error.fields)
-
-
-# --- batches ---------------------------------------------------------------------------------------------------------------
-
-
-def admitted(answers: Sequence[Admission | AgentRaftError]) -> bytes:
-    """The answers to a batch of admissions as bytes."""
-    plain = [None if isinstance(one, AgentRaftError) else (one.created, one.meta) for one in answers]
-    return encode(_Admitted(plain, {at: refusal_of(one) for at, one in enumerate(answers) if isinstance(one, AgentRaftError)}))
-
-
-def admissions_from(news: Sequence[NewRun], data: bytes) -> list[Admission | StoreError]:
-    """The inverse of `admitted` for those who sent `news`."""
-    found: _Admitted = decode(data, _Admitted)
-    return [
-        Admission(*one) if one is not None else _store_error_from(found.refusals[at])
-        for at, (_, one) in enumerate(zip(news, found.answers, strict=True))
-    ]
 
 
 _CONNECTIONS_MAX = 8  # of a process and event loop: a cluster has many of them, and a server its limit
@@ -162,16 +123,20 @@ def open_store(spec: StoreSpec) -> RedisCheckpointStore:
 
     Raises InvalidConfig, also for an embedded store of another machine: a server started here would be another, empty one.
     """
-    words: dict[str, Any] = {"prefix": spec.prefix, "durability": spec.durability, "limits": limits_of(spec)}
-    words["max_connections"] = _CONNECTIONS_MAX
+    return RedisCheckpointStore(**_arguments(spec))
+
+
+def _arguments(spec: StoreSpec) -> dict[str, Any]:
+    words = {"prefix": spec.prefix, "durability": spec.durability, "limits": limits_of(spec), "max_connections": _CONNECTIONS_MAX}
     if spec.kind == "server":
-        return RedisCheckpointStore(spec.place, **words)
+        return {"url": spec.place, **words}
     if spec.machine != _this_machine():
         raise InvalidConfig(
             f"the embedded store {spec.place} is on machine {spec.machine!r} and cannot be used from {_this_machine()!r}; "
             "give a cluster of several machines the URL of a server: store='redis://host:6379'"
         )
-    return RedisCheckpointStore.embedded(spec.place, **words)
+    server = EmbeddedServer(spec.place)
+    return {"url": server.url, "server": server, **words}
 
 
 def _this_machine() -> str:
@@ -181,31 +146,18 @@ def _this_machine() -> str:
 _FIRST_PAUSE_S = 0.05
 _LONGEST_PAUSE_S = 1.0
 _HANGS_AFTER_WAITS = 3  # the actor gives up after two `store_wait_s`: one to open the store, one to write
-_ADMISSION_BYTES = 256  # what one has beside its record and blobs, about
 
 
-class ClusterStore(LoggedCheckpointStore):
+class ClusterStore(RedisCheckpointStore):
     """A run store on a server that others use as well, with what concerns all of them left to a store actor.
 
-    `server` = this process's own way to the logs. `peer` = the store actor; while it is lost, admitted runs continue.
+    `peer` = the store actor; while it is lost, runs continue for as long as leases last.
     """
 
     def __init__(self, spec: StoreSpec, peer: Peer) -> None:
         """No I/O. Raises InvalidConfig for a spec that this process cannot use."""
-        self.durability = spec.durability
-        self.limits = limits_of(spec)
-        self.server = open_store(spec)
+        super().__init__(**_arguments(spec))
         self._peer = peer
-
-    async def open(self) -> None:
-        """See `RunStore.open`; the store actor opens its own store at its first call."""
-        await self.server.open()
-
-    async def close(self) -> None:
-        """See `RunStore.close`."""
-        await self.server.close()
-
-    # --- the store actor -----------------------------------------------------------------------------------------------------
 
     async def _call(self, method: str, *args: object) -> bytes:
         """Call the store actor; repeat the call, with growing pauses, while the actor is lost. Raises StoreUnavailable."""
@@ -240,44 +192,6 @@ class ClusterStore(LoggedCheckpointStore):
             raise error_from(outcome.refusal)
         return outcome.value
 
-    # --- through the store actor ---------------------------------------------------------------------------------------------
-
-    async def admit(
-        self, run_id: str, admission: bytes, record: bytes, head: bytes, blobs: Sequence[tuple[bytes, bytes]] = ()
-    ) -> Admission:
-        """See `RunStore.admit`."""
-        [answer] = await self.admit_many([NewRun(run_id, admission, record, head, tuple(blobs))])
-        if isinstance(answer, StoreError):
-            raise answer
-        return answer
-
-    async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """See `RunStore.admit_many`."""
-        for new in admissions:
-            check_run_id(new.run_id)
-        known = [new if new.nonce else msgspec.structs.replace(new, nonce=secrets.token_bytes(8)) for new in admissions]
-        answers: list[Admission | StoreError] = []
-        for part in self._parts(known):
-            try:
-                answers += admissions_from(part, await self._call("admit", encode(part)))
-            except StoreUnavailable as error:
-                return answers + [copy(error) for _ in known[len(answers) :]]  # to raise one is to change it
-        return answers
-
-    def _parts(self, admissions: Sequence[NewRun]) -> Iterator[list[NewRun]]:
-        """Admissions in messages of bounded size."""
-        part: list[NewRun] = []
-        room_bytes = self.limits.batch_bytes_max
-        for new in admissions:
-            size = _ADMISSION_BYTES + len(new.record) + sum(len(data) for _, data in new.blobs)
-            if part and size > room_bytes:
-                yield part
-                part, room_bytes = [], self.limits.batch_bytes_max
-            part.append(new)
-            room_bytes -= size
-        if part:
-            yield part
-
     async def _put_document(self, name: str, data: bytes) -> None:
         check_document(name, data, self.limits.document_bytes_max)
         await self._outcome("put_document", name, data)
@@ -297,80 +211,3 @@ class ClusterStore(LoggedCheckpointStore):
     async def revoke_lease(self, owner: str) -> None:
         """See `RunStore.revoke_lease`."""
         await self._outcome("revoke_lease", owner)
-
-    # --- straight to the server ------------------------------------------------------------------------------------------------
-
-    async def append(self, entry: AppendEntry) -> Answer:
-        """See `RunStore.append`."""
-        return await self.server.append(entry)
-
-    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
-        """See `RunStore.append_many`."""
-        return await self.server.append_many(entries)
-
-    async def meta(self, run_id: str) -> RunMeta | None:
-        """See `RunStore.meta`."""
-        return await self.server.meta(run_id)
-
-    async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
-        """See `RunStore.metas`."""
-        return await self.server.metas(run_ids)
-
-    async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        """See `RunStore.read`."""
-        return await self.server.read(run_id, start, count)
-
-    async def blob(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob`."""
-        return await self.server.blob(run_id, name)
-
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """See `RunStore.read_blocking`."""
-        return self.server.read_blocking(run_id, index)
-
-    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        """See `RunStore.read_many_blocking`."""
-        return self.server.read_many_blocking(run_id, start, count)
-
-    def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
-        """See `RunStore.blob_blocking`."""
-        return self.server.blob_blocking(run_id, name)
-
-    async def push_command(self, run_id: str, command: Command) -> bool:
-        """See `RunStore.push_command`."""
-        return await self.server.push_command(run_id, command)
-
-    async def inbox(self, run_id: str) -> list[Command]:
-        """See `RunStore.inbox`."""
-        return await self.server.inbox(run_id)
-
-    async def lease_alive(self, owner: str) -> bool:
-        """See `RunStore.lease_alive`."""
-        return await self.server.lease_alive(owner)
-
-    async def open_runs(self) -> list[str]:
-        """See `RunStore.open_runs`."""
-        return await self.server.open_runs()
-
-    async def finished_runs(self, older_than_s: float = 0) -> list[str]:
-        """See `RunStore.finished_runs`."""
-        return await self.server.finished_runs(older_than_s)
-
-    async def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
-        """See `RunStore.list_runs`."""
-        return await self.server.list_runs(part, count, before)
-
-    async def _document(self, name: str) -> bytes | None:
-        return await self.server.document(name)
-
-    async def _documents(self) -> dict[str, bytes]:
-        return await self.server.documents()
-
-    async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None:
-        await self.server._save_text(task_id, step_index, text)
-
-    async def _saved_texts(self, task_id: str) -> list[bytes]:
-        return await self.server._saved_texts(task_id)
-
-    async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
-        await self.server._keep_texts(task_id, step_index)

@@ -15,6 +15,7 @@ __all__ = [
     "OwnerToken",
     "chain",
     "check_run_id",
+    "check_run_ids",
     "digest",
     "digest_of_parts",
     "idempotency_key",
@@ -45,6 +46,11 @@ def check_run_id(run_id: str) -> str:
     if not isinstance(run_id, str) or not _RUN_ID.fullmatch(run_id):
         raise InvalidConfig(f"run id {run_id!r} is not allowed: use 1 to 128 of A-Z a-z 0-9 . _ -")
     return run_id
+
+
+def check_run_ids(run_ids: list[str]) -> list[str]:
+    """`check_run_id` for a batch."""
+    return run_ids if all(map(_RUN_ID.fullmatch, run_ids)) else list(map(check_run_id, run_ids))
 
 
 def digest(data: bytes | bytearray) -> bytes:

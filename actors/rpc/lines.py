@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import hmac
+import inspect
 import logging
 import os
 import secrets
@@ -20,7 +21,7 @@ import struct
 import tempfile
 import time
 import traceback
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -108,7 +109,8 @@ class _Frames(asyncio.Protocol):
         if self._send_key:
             data += hmac.digest(self._send_key, _NUMBER.pack(self._sent) + data, "sha256")
             self._sent += 1
-        self.transport.write(_HEAD.pack(len(data)) + data)
+        if not self.transport.is_closing():  # `connection_lost` follows; until then uvloop would raise RuntimeError
+            self.transport.write(_HEAD.pack(len(data)) + data)
 
     def data_received(self, data: bytes) -> None:
         buffer = self._buffer
@@ -152,6 +154,8 @@ class LineServer:
 
     def __init__(self, actor: Any) -> None:
         self._actor = actor
+        methods = inspect.getmembers(type(actor), inspect.iscoroutinefunction)
+        self._methods = {name: getattr(actor, name) for name, _ in methods if not name.startswith("_")}
         self._path = ""
         self._port = 0
         self._keys: dict[bytes, tuple[bytes, float]] = {}  # id -> (key, until)
@@ -222,19 +226,14 @@ class LineServer:
 
     async def _do(self, line: _Serving, number: int, method: str, args: list[Any]) -> None:
         value, error = None, ""
-        try:
-            value = await self._method(method)(self._actor, *args)
-        except Exception as raised:  # noqa: BLE001 - the caller gets the actor's exception, as with Ray
-            error = "".join(traceback.format_exception(raised))
-        if not line.transport.is_closing():
-            line.send((number, value, error))
-
-    def _method(self, name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
-        found = None if name.startswith("_") else getattr(type(self._actor), name, None)
-        if not asyncio.iscoroutinefunction(found):
-            raise AgentRaftError(f"{type(self._actor).__name__} has no method {name!r}")
-        inner: Callable[..., Coroutine[Any, Any, Any]] = getattr(found, "__wrapped__", found)  # this is the loop that it would move to
-        return inner
+        if method not in self._methods:
+            error = f"{type(self._actor).__name__} has no method {method!r}"
+        else:
+            try:
+                value = await self._methods[method](*args)
+            except Exception as raised:  # noqa: BLE001 - the caller gets the actor's exception, as with Ray
+                error = "".join(traceback.format_exception(raised))
+        line.send((number, value, error))
 
 
 class _Serving(_Frames):

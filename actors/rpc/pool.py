@@ -39,6 +39,7 @@ __all__ = ["Pool"]
 _log = logging.getLogger("agentraft_ray")
 
 AnyRequest = StepRequest | VerdictRequest | Score
+_REPLIES = list[Reply | StepWaits | SessionChanged]
 
 BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second exchange goes to a peer, unless they fill one: a message costs
@@ -169,7 +170,7 @@ class Pool:
     def wake(self) -> None:
         """Send what can be sent now; called whenever there may be more room, or more to send."""
         self._is_waking = False
-        if self.is_quiet():
+        if not (self.queue or self.alone) or self.is_quiet():
             return
         reserved = next((peer for peer in self._peers if peer.is_ready and not peer.open), None) if self.alone else None
         if reserved is not None:
@@ -178,11 +179,12 @@ class Pool:
         self.kept_free = next((peer for peer in self._peers if peer.is_ready and not peer.is_exclusive), None) if self.alone else None
         if not self.queue:
             return
-        for peer in sorted((peer for peer in self._peers if peer.has_room), key=PoolPeer.load):
+        free = sorted([peer for peer in self._peers if peer.has_room], key=PoolPeer.load)
+        for number, peer in enumerate(free):
             if not self.queue:
                 break
-            share = -(-len(self.queue) // max(1, sum(other.has_room for other in self._peers)))
-            peer.push([self.queue.popleft() for _ in range(min(share, BATCH_MAX, peer.room, len(self.queue)))])
+            share = -(-len(self.queue) // (len(free) - number))
+            peer.push([self.queue.popleft() for _ in range(min(share, BATCH_MAX, peer.room))])
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._gathered)
@@ -210,6 +212,8 @@ class PoolPeer:
         self._in_flight = 0
         self._sent_at = 0.0
         self._on_their_way: list[list[AnyRequest]] = []
+        self._unanswered: dict[asyncio.Task[Any], float] = {}  # the task of each exchange -> since when it waits
+        self._is_watching = False
         self._cancelled: set[int] = set()
         self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
         self._life = 0  # counts the times that the peer was lost; replies and failures of an earlier life mean nothing
@@ -282,7 +286,7 @@ class PoolPeer:
         self.pool.messages += 1
         try:
             replies = await self._call(requests, sent_at)
-        except (PeerLost, AgentRaftError) as error:
+        except AgentRaftError as error:
             if life == self._life:
                 self._lost(error)
             return
@@ -310,16 +314,34 @@ class PoolPeer:
             self._start([])
 
     async def _call(self, requests: list[AnyRequest], sent_at: float) -> list[Reply | StepWaits | SessionChanged]:
-        pool = self.pool
-        call = asyncio.ensure_future(self.actor.call("exchange", pool.client, encode(requests), sent_at, pool.good_for_s, self._session))
+        pool, task = self.pool, asyncio.current_task()
+        assert task is not None
+        self._unanswered[task] = sent_at
+        if not self._is_watching:
+            self._is_watching = True
+            self._spawn(self._watch())
         try:
-            while True:
-                done, _ = await asyncio.wait([call], timeout=self.pool.timings.stall_s)
-                if done:
-                    return decode(call.result(), list[Reply | StepWaits | SessionChanged])
-                await self._ping()
+            data = await self.actor.call("exchange", pool.client, encode(requests), sent_at, pool.good_for_s, self._session)
         finally:
-            call.cancel()
+            del self._unanswered[task]
+        return decode(data, _REPLIES)
+
+    async def _watch(self) -> None:
+        """Ping the peer whenever an exchange has had no answer for `stall_s`. One task watches all exchanges, while there are any."""
+        pinged_at = 0.0
+        while self._unanswered:
+            left_s = max(min(self._unanswered.values()), pinged_at) + self.pool.timings.stall_s - time.monotonic()
+            if left_s > 0:
+                await asyncio.sleep(left_s)
+                continue
+            life = self._life
+            try:
+                await self._ping()
+            except AgentRaftError as error:
+                if life == self._life:
+                    self._lost(error)
+            pinged_at = time.monotonic()
+        self._is_watching = False
 
     async def _ping(self) -> None:
         """Raises PeerLost when the peer does not even say that it is busy."""
@@ -389,7 +411,7 @@ class PoolPeer:
         try:
             loaded = Loaded(b"", "InvalidConfig", "its definition is no longer known here") if data is None else None
             loaded = loaded or decode(await self.actor.call("load", data), Loaded)
-        except (PeerLost, AgentRaftError) as error:
+        except AgentRaftError as error:
             if life == self._life:
                 self._lost(error)
             return
@@ -421,6 +443,8 @@ class PoolPeer:
         """The peer is gone: what was open there is lost; come back to it when it answers again."""
         self._life += 1
         self._in_flight, self.is_up, self.is_exclusive = 0, False, False
+        for task in self._unanswered:
+            task.cancel()
         self._on_their_way.clear()
         self._waits.clear()
         _log.warning("%s; %d requests that were open there are sent again", error, len(self.open))
@@ -455,7 +479,7 @@ class PoolPeer:
     async def _check(self) -> None:
         try:
             await self._ping()
-        except (PeerLost, AgentRaftError):
+        except AgentRaftError:
             await self._come_back([])
         else:
             self.is_up = True
@@ -469,7 +493,7 @@ class PoolPeer:
             try:
                 await self._ping()
                 break
-            except (PeerLost, AgentRaftError):
+            except AgentRaftError:
                 continue
         await self._cancel(lost)
         _log.info("%s is back after %.1f s", self.name, time.monotonic() - down_since)

@@ -63,7 +63,7 @@ class RayPeer:
         if laid is None or (laid.done() and (laid.cancelled() or laid.exception() is not None or laid.result().is_lost)):
             self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
             laid = self._lines[loop] = loop.create_task(self._lay())
-        return await asyncio.shield(laid)
+        return laid.result() if laid.done() else await asyncio.shield(laid)
 
     async def _lay(self) -> Line:
         try:

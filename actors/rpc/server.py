@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 
 from agentraft_ray.actors.rpc.messages import Reply, StepWaits
 
-__all__ = ["ClientQueue", "LongPollServer"]
+__all__ = ["ClientQueue", "LongPollServer", "hold"]
 
 EARLY_CANCELS_MAX = 1_024  # of one client: cancellations that came before what they cancel
 
@@ -75,13 +75,10 @@ class ClientQueue(Generic[R]):
         """All replies that are ready, as soon as there is one; none after `hold_s` or when another call is made meanwhile."""
         self.release()
         if not self._replies:
-            loop = asyncio.get_running_loop()
-            waiting = self._waiting = loop.create_future()
-            timer = loop.call_later(hold_s, _release, waiting)
+            waiting = self._waiting = asyncio.get_running_loop().create_future()
             try:
-                await waiting
+                await hold(waiting, hold_s)
             finally:
-                timer.cancel()
                 if self._waiting is waiting:
                     self._waiting = None
         return self.ready()
@@ -180,6 +177,15 @@ class LongPollServer(Generic[R]):
         self.sweep()
         if self._outboxes:
             self._sweep_later()
+
+
+async def hold(waiting: asyncio.Future[None], hold_s: float) -> None:
+    """Hold a poll until `waiting` is done, for `hold_s` at most."""
+    timer = waiting.get_loop().call_later(hold_s, _release, waiting)
+    try:
+        await waiting
+    finally:
+        timer.cancel()
 
 
 def _release(waiting: asyncio.Future[None]) -> None:

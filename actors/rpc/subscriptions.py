@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 
 from agentraft_ray.actors.rpc.client_messages import Notification, NotificationPage
+from agentraft_ray.actors.rpc.server import hold
 
 __all__ = ["Subscriptions", "process_of"]
 
@@ -87,8 +88,8 @@ class Subscriptions:
             found.start = seen
         found.release()  # an older call, whose caller has given it up
         if waits and not found.notifications:
-            waiting = found.waiting = asyncio.get_running_loop().create_future()
-            await asyncio.wait([waiting], timeout=self._hold_s)
+            found.waiting = asyncio.get_running_loop().create_future()
+            await hold(found.waiting, self._hold_s)
             found.asked_at = self._clock()
         if not waits:
             self._clients.pop(client, None)

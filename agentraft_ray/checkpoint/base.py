@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
-from agentraft_ray.identity import OwnerToken
+from agentraft_ray.identity import NO_OWNER, OwnerToken
 
 __all__ = [
     "Admission",
@@ -71,6 +71,8 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One admission: the run, the digest of its task, its first record, the head hash after it, and its blobs.
 
     With a random `nonce` it can be sent again after an unknown outcome: the run that it made the first time is `created` then too.
+    `claim` = the append by which its first owner takes it, with records only. A store may write it together with a run that it creates,
+    which saves a write; the answer's `meta` shows whether it has.
     """
 
     run_id: str
@@ -79,6 +81,18 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     head: bytes
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     nonce: bytes = b""
+    claim: AppendEntry | None = None
+
+    @property
+    def records(self) -> tuple[bytes, ...]:
+        """Its first record, and those of its claim."""
+        return (self.record,) if self.claim is None else (self.record, *self.claim.records)
+
+    def meta(self) -> RunMeta:
+        """The run when it has just been created, with its claim."""
+        token, head = (NO_OWNER, self.head) if self.claim is None else (self.claim.token, self.claim.new_head)
+        records = self.records
+        return RunMeta(token, len(records), head, "open", self.admission, size_bytes=sum(map(len, (*records, *dict(self.blobs).values()))))
 
 
 class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -238,7 +252,7 @@ class RunStore(ABC):
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Admit many runs at once, each answered alone and in order; errors are values. Raises InvalidConfig for a bad run id.
 
-        This one forgets the `nonce`; a store that may get the same admissions twice needs its own.
+        This one forgets `claim` and `nonce`; a store that may get the same admissions twice needs its own.
         """
         return await _each(self.admit(new.run_id, new.admission, new.record, new.head, new.blobs) for new in admissions)
 

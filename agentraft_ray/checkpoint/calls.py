@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray.checkpoint.connect import Barrier, Durability, connect, parse_url, verify_durability
-from agentraft_ray.checkpoint.connections import OwnServer, ServerConnections, StoreRetries
+from agentraft_ray.checkpoint.connections import OwnServer, ServerConnections, StoreRetries, as_lost
 from agentraft_ray.checkpoint.group_commit import CommitTally, GroupCommit
 from agentraft_ray.checkpoint.scripts import INDEX, TRANSITION, Keys, sha1
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
@@ -214,6 +214,8 @@ async def _heeding_cancellation(work: Awaitable[T]) -> T:
     task = asyncio.ensure_future(work)
     try:
         return await asyncio.shield(task)
+    except RuntimeError as error:
+        raise as_lost(error) from None
     except asyncio.CancelledError:
         task.cancel()
         await asyncio.wait([task])

@@ -35,7 +35,18 @@ from redis.exceptions import TimeoutError as TimedOut
 from agentraft_ray.checkpoint.connect import Barrier
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, ForeignKey, StoreError, StoreFull, StoreUnavailable
 
-__all__ = ["OwnServer", "Repair", "Reply", "ServerConnections", "StoreRetries", "is_foreign_type", "pack", "remedy_for", "store_error"]
+__all__ = [
+    "OwnServer",
+    "Repair",
+    "Reply",
+    "ServerConnections",
+    "StoreRetries",
+    "as_lost",
+    "is_foreign_type",
+    "pack",
+    "remedy_for",
+    "store_error",
+]
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
@@ -78,6 +89,11 @@ def remedy_for(error: Exception) -> Repair:
     if isinstance(error, _PASSING_KINDS) or _is_full(error):
         return Repair.WAIT
     return Repair.WAIT if isinstance(error, ResponseError) and _PASSING.search(text) else Repair.NONE
+
+
+def as_lost(error: RuntimeError) -> Exception:
+    """uvloop raises RuntimeError for a write to a connection that was reset, and the client passes it on: that is a lost connection."""
+    return ConnectionLost("the connection was reset") if "the handler is closed" in str(error) else error
 
 
 def _is_full(error: Exception) -> bool:
@@ -184,11 +200,7 @@ class ServerConnections:
         self._pinned: dict[str, WriteConnection] = {}
         self._one_at_a_time = asyncio.Lock()
         self.client = client
-
-    @property
-    def is_cluster(self) -> bool:
-        """Whether keys of different slots may live on different servers."""
-        return isinstance(self.client, RedisCluster)
+        self.is_cluster = isinstance(client, RedisCluster)  # keys of different slots may live on different servers
 
     def slot(self, key: str) -> int:
         """The slot of `key` on a Redis Cluster; 0 elsewhere, where one script may take all keys."""
@@ -220,13 +232,23 @@ class ServerConnections:
             return replies[0]
 
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
-        await connection.send_packed_command(commands, check_health=False)
+        # One deadline for all of it. With its own, the client sends from another task, after all that the last answers have woken.
+        timeout_s, connection.socket_timeout = connection.socket_timeout, None
         replies: list[Reply] = []
-        for _ in commands:
-            try:
-                replies.append(await connection.read_response())
-            except ResponseError as refusal:
-                replies.append(refusal)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await connection.send_packed_command(commands, check_health=False)
+                for _ in commands:
+                    try:
+                        replies.append(await connection.read_response())
+                    except ResponseError as refusal:
+                        replies.append(refusal)
+        except TimeoutError:  # the client has closed the connection
+            raise TimedOut(f"no answer within {timeout_s:g} s") from None
+        except RuntimeError as error:
+            raise as_lost(error) from None
+        finally:
+            connection.socket_timeout = timeout_s
         return replies
 
     async def _pin(self, key: str) -> tuple[Any, Barrier]:

@@ -97,7 +97,7 @@ class Write:
 
 def one_write(op: bytes, run_id: str, fields: Iterable[bytes], keys: tuple[str, ...]) -> Write:
     """A write of one item."""
-    return Write(op, (run_id,), (frame((op, *fields)),), (keys,))
+    return Write(op, (run_id,), (op + frame(fields),), (keys,))
 
 
 class BatchPart(NamedTuple):
@@ -112,15 +112,17 @@ class SlotBatch:
 
     __slots__ = ("anchor", "answered", "command", "mark", "shares", "size")
 
-    def __init__(self, shares: Sequence[BatchPart], settings: tuple[int, ...], names: Keys) -> None:
+    def __init__(self, shares: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
         keys = [key for write, positions in shares for position in positions for key in write.keys[position]]
         items = [write.items[position] for write, positions in shares for position in positions]
+        if has_index:
+            keys += (names.open, names.finished)
         self.anchor = keys[0]
         self.mark = names.barrier(shares[0].write.run_ids[shares[0].positions[0]])
         self.shares = shares
         self.size = len(items)
         self.answered = False
-        self.command = pack("EVALSHA", sha1(TRANSITION), len(keys), *keys, *settings, len(items), b"".join(items))
+        self.command = pack("EVALSHA", sha1(TRANSITION), len(keys), *keys, *settings, len(items), b"".join(items), int(has_index))
 
     def is_over(self) -> bool:
         """No caller waits for it any more: it was answered, or all its callers have gone."""
@@ -219,7 +221,7 @@ class GroupCommit:
                 if batch:
                     await self._commit(batch)
                     batch = []
-                if not self._queue or len(self._moves) >= 2 * _MOVES_MAX:
+                if self._moves and (not self._queue or len(self._moves) >= 2 * _MOVES_MAX):
                     await self._send_moves()
         except Exception as error:  # a mistake here or in the client: without an answer its callers would wait forever
             about = f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; the log shows whether it was written"
@@ -255,7 +257,7 @@ class GroupCommit:
         opens = [
             part
             for write, positions in batch
-            if write.op == Op.ADMIT
+            if write.op == Op.ADMIT and self._wire.is_cluster  # on one server the script lists them itself
             for position in positions
             for part in ("open", write.run_ids[position])
         ]
@@ -263,8 +265,7 @@ class GroupCommit:
         while parcels:
             try:
                 if opens:
-                    # On one server the wait for the runs themselves covers their entries.
-                    await self._index(opens, self._wait_ms if self._wire.is_cluster else 0)
+                    await self._index(opens, self._wait_ms)
                     opens = []
                 await self._attempt(parcels, again)
             except (RedisError, OSError, AgentRaftError) as error:
@@ -284,7 +285,7 @@ class GroupCommit:
 
     def _parcels(self, batch: list[BatchPart]) -> list[SlotBatch]:
         if not self._wire.is_cluster:
-            return [SlotBatch(batch, self._settings, self._keys)]
+            return [SlotBatch(batch, self._settings, self._keys, has_index=True)]
         by_slot: dict[int, dict[Write, list[int]]] = {}
         for write, positions in batch:
             for position in positions:
@@ -307,8 +308,7 @@ class GroupCommit:
                 continue
             parcel.answered = not isinstance(reply, Exception) or remedy_for(reply) is Repair.NONE
             if not isinstance(reply, Exception):
-                # The callers that this wakes take long together; what is queued must be on its way to the server before them.
-                asyncio.get_running_loop().call_soon(parcel.settle, reply)
+                parcel.settle(reply)
             elif parcel.answered:
                 parcel.fail(store_error(reply, self._url, 0.0))
             else:

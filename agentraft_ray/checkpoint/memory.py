@@ -342,9 +342,13 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """See `RunStore.admit_many`."""
         with self._turn:
-            return [
-                self.table.admit(check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce) for new in admissions
-            ]
+            return list(map(self._admit, admissions))
+
+    def _admit(self, new: NewRun) -> Admission:
+        admission = self.table.admit(check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce)
+        if admission.created and new.claim is not None and self.append_now([new.claim]):
+            return Admission(True, self.table.runs[new.run_id].meta())
+        return admission
 
     async def append(self, entry: AppendEntry) -> Answer:
         """See `RunStore.append`."""

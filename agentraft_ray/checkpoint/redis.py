@@ -50,71 +50,63 @@ from agentraft_ray.checkpoint.scripts import (
     frame_list,
 )
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
+from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id, check_run_ids
 from agentraft_ray.limits import Limits
 
 __all__ = ["RedisCheckpointStore"]
 
 _NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
 _length = struct.Struct(">I").pack
-_APPEND = frame((Op.APPEND,))
-_LEASED = {False: frame((b"0",)), True: frame((b"1",))}
-_STATUS = {status: frame((status.encode(),)) for status in ("open", "parked", "finished")}
-_ONE_RECORD = frame((b"1",))
-_NARROW = frame((b"0",))
+_STATUS = {"open": 1, "parked": 2, "finished": 3}
+_APPENDED = AnswerKind.APPENDED
+
+
+def _packed(token: OwnerToken) -> bytes:
+    return f"{token.epoch}:{token.owner}".encode()
 
 
 @lru_cache(maxsize=4096)
-def _framed(token: OwnerToken) -> bytes:
-    return frame((f"{token.epoch}:{token.owner}".encode(),))
+def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None) -> bytes:
+    """What most appends of one owner have in common."""
+    return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
 
 
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
     """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
-    token, records, index = _framed(entry.token), entry.records, b"%d" % entry.index
+    wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
     parts = [
-        _APPEND,
-        token,
+        _append_header(wide, entry.status, leased, entry.token, entry.claim),
+        _length(entry.index),
         _length(len(entry.append_id)),
         entry.append_id,
-        _length(len(index)),
-        index,
         _length(len(entry.head)),
         entry.head,
         _length(len(entry.new_head)),
         entry.new_head,
-        token if entry.claim is None else _framed(entry.claim),
-        _LEASED[leased],
-        _STATUS[entry.status],
+        _length(len(entry.records)),
     ]
-    if len(records) == 1:
-        parts += (_ONE_RECORD, _length(len(records[0])), records[0])
-    else:
-        parts.append(frame((b"%d" % len(records), *records)))
-    if not (entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" or entry.reopens):
-        parts.append(_NARROW)
+    for record in entry.records:
+        parts += (_length(len(record)), record)
+    if not wide:
         return b"".join(parts), keys.core(entry.run_id)
     taken = [command_id.encode() for command_id in entry.taken]
-    wide = (
-        b"2" if entry.reopens else b"1",
-        entry.outcome.encode(),
-        *frame_list(_flat(entry.blobs)),
-        *frame_list(entry.needs_blobs),
-        *frame_list(taken),
-    )
-    parts.append(frame(wide))
+    parts.append(frame((entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))))
     return b"".join(parts), keys.run(entry.run_id)
 
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:
     """The item of an admission; `nonce` identifies our own retry."""
-    return frame((Op.ADMIT, new.admission, new.record, new.head, nonce, *frame_list(_flat(new.blobs))))
+    meta, append_id = new.meta(), b"" if new.claim is None else new.claim.append_id
+    fields = (new.admission, *frame_list(new.records), meta.head, nonce, _packed(meta.token), append_id, *frame_list(_flat(new.blobs)))
+    return Op.ADMIT + frame(fields)
 
 
 def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
     """What the script's `reply` says about an append."""
     if reply == 1:
-        return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+        return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+    if isinstance(reply, Exception):
+        return _value(reply)
     word = reply[0]
     if word == b"foreign":
         return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
@@ -265,9 +257,6 @@ def _chunks(names: Sequence[bytes]) -> Iterator[list[str]]:
         yield [name.decode() for name in names[start : start + _CHUNK]]
 
 
-_CHUNK = 500  # runs looked at in one round trip of a sweep
-
-
 class RedisCheckpointStore(LoggedCheckpointStore):
     """Durable, fenced run logs on a Redis >= 6.2 or Valkey server; appends of all runs share one group commit per event loop.
 
@@ -348,7 +337,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         here = await self._calls.here()
         items = [admit_item(new, new.nonce or secrets.token_bytes(8)) for new in admissions]
         replies = await here.writer.submit_all(Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids]))
-        return [self._admitted(here, run_id, reply) for run_id, reply in zip(run_ids, replies, strict=True)]
+        pairs = zip(admissions, replies, strict=True)
+        return [Admission(True, new.meta()) if reply == 1 else self._admitted(here, new.run_id, reply) for new, reply in pairs]
 
     def _admitted(self, here: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
         try:
@@ -361,10 +351,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def append(self, entry: AppendEntry) -> Answer:
         """See `RunStore.append`."""
-        run_id, here = check_run_id(entry.run_id), await self._calls.here()
-        claimed = _claimed_from(entry)
-        item, keys = append_item(entry, bool(claimed) and await self.lease_alive(claimed), self.keys)
-        answer = self._appended(here, entry, await here.writer.submit(Write(Op.APPEND, (run_id,), (item,), (keys,))))
+        [answer] = await self.append_many([entry])
         if isinstance(answer, StoreError):
             raise answer
         return answer
@@ -373,27 +360,23 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """See `RunStore.append_many`."""
         if not entries:
             return []
-        run_ids = [check_run_id(entry.run_id) for entry in entries]
+        run_ids = check_run_ids([entry.run_id for entry in entries])
         check_entries(entries)
         here = await self._calls.here()
-        claimed = [_claimed_from(entry) for entry in entries]
+        claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
-            living = await self._living(list(filter(None, claimed)))
+            living = await self._living(list(claimed)) if claimed else claimed
         except StoreError as error:
             return [copy(error) for _ in entries]  # to raise one is to change it
-        made = [append_item(entry, owner in living, self.keys) for entry, owner in zip(entries, claimed, strict=True)]
-        replies = await here.writer.submit_all(Write(Op.APPEND, run_ids, [item for item, _ in made], [keys for _, keys in made]))
-        return [
-            self._appended(here, entry, reply if not isinstance(reply, Exception) else _value(reply))
-            for entry, reply in zip(entries, replies, strict=True)
-        ]
-
-    def _appended(self, here: LoopState, entry: AppendEntry, reply: Any) -> Answer | StoreError:
-        if reply == 1 and entry.status == "finished":
-            here.writer.note("finish", entry.run_id)
-        elif reply == 1 and entry.reopens:
-            here.writer.note("reopen", entry.run_id)
-        return reply if isinstance(reply, StoreError) else answer_of(entry, reply, self._calls.shown_url)
+        made = [append_item(entry, entry.claim is not None and _claimed_from(entry) in living, self.keys) for entry in entries]
+        items, keys = zip(*made, strict=True)
+        replies = await here.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
+        if here.wire.is_cluster:  # elsewhere the script has moved them in the index
+            for entry, reply in zip(entries, replies, strict=True):
+                if reply == 1 and (entry.status == "finished" or entry.reopens):
+                    here.writer.note("finish" if entry.status == "finished" else "reopen", entry.run_id)
+        url = self._calls.shown_url
+        return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
 
     async def push_command(self, run_id: str, command: Command) -> bool:
         """See `RunStore.push_command`."""
@@ -441,7 +424,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def _metas(self, run_ids: Sequence[str]) -> dict[str, RunMeta | StoreError | None]:
         keys = [key for run_id in run_ids for key in self.keys.core(run_id)]
         try:
-            replies = await self._calls.run_script(TRANSITION, keys, (0, 0, 0, len(run_ids), frame((Op.META,)) * len(run_ids)))
+            replies = await self._calls.run_script(TRANSITION, keys, (0, 0, 0, len(run_ids), Op.META * len(run_ids)))
         except StoreError as error:
             return dict.fromkeys(run_ids, error)
         return {run_id: self._meta(run_id, reply) for run_id, reply in zip(run_ids, replies, strict=True)}
@@ -525,8 +508,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def _living(self, owners: Sequence[str]) -> set[str]:
         """Those whose leases live, in one round trip."""
-        if not owners:
-            return set()
 
         async def ask(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)

@@ -35,19 +35,19 @@ def sha1(script: str) -> str:
 
 
 class Op:
-    """What one item of a `TRANSITION` batch asks for: its first field."""
+    """What one item of a `TRANSITION` batch asks for: its first byte."""
 
-    APPEND = b"1"
-    ADMIT = b"2"
-    PUSH = b"3"
-    DELETE = b"4"
-    META = b"5"
-    PUT = b"6"
+    APPEND = b"\x01"
+    ADMIT = b"\x02"
+    PUSH = b"\x03"
+    DELETE = b"\x04"
+    META = b"\x05"
+    PUT = b"\x06"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
     """Fields one after another, each behind its length in four bytes."""
-    return b"".join([part for field in fields for part in (_length(len(field)), field)])
+    return b"".join([_length(len(field)) + field for field in fields])
 
 
 def frame_list(elements: Sequence[bytes]) -> list[bytes]:
@@ -55,23 +55,69 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
     return [b"%d" % len(elements), *elements]
 
 
-# ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (see `frame`; as arguments of their own
-# they cost Valkey more than all the rest). A list = its length, then its elements; blobs = a list of name, data, name, data ...
-#   APPEND token, append id, index, head, new head, expected token, lease lives (0/1), status, records, wide (0/1; 2 = it reopens the run)
-#          and if wide: outcome, blobs, needed blobs, taken commands
-#   ADMIT  admission, record, head, nonce, blobs
+# The keys of the index of runs are the last two of a script. Scores are the server's time in microseconds.
+_INDEX_KEYS = """
+local OPEN, FINISHED, now = KEYS[#KEYS - 1], KEYS[#KEYS]
+
+local function next_score()
+  if not now then
+    local time = redis.call('TIME')
+    now = time[1] * 1000000 + time[2] - 1
+  end
+  now = now + 1
+  return string.format('%d', now)
+end
+"""
+
+# KEYS: open, finished. ARGV: grace in microseconds, then pairs of (move, run id).
+# An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
+# renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
+# earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
+# is tried again after its end.
+INDEX = f"""{_INDEX_KEYS}
+local GRACE = tonumber(ARGV[1])
+for i = 2, #ARGV, 2 do
+  local how, run = ARGV[i], ARGV[i + 1]
+  local score, since = next_score(), redis.call('ZSCORE', OPEN, run)
+  if how == 'open' then
+    if not since or now - since > GRACE then redis.call('ZADD', OPEN, score, run) end
+  elseif how == 'finish' or how == 'keep' then
+    local ended = redis.call('ZSCORE', FINISHED, run)
+    local is_earlier = how == 'finish' and since and ended and tonumber(ended) < tonumber(since)
+    if not ended or is_earlier then redis.call('ZADD', FINISHED, score, run) end
+    redis.call('ZREM', OPEN, run)
+  elseif how == 'sweep' then
+    if since and now - since > GRACE then redis.call('ZREM', OPEN, run) end
+  elseif how == 'drop' then
+    redis.call('ZREM', FINISHED, run)
+  elseif how == 'reopen' then
+    redis.call('ZADD', OPEN, score, run)
+    redis.call('ZREM', FINISHED, run)
+  end
+end
+return 1
+"""
+
+# Every write of a run; `append` in it is the fence.
+# ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (as arguments of their own they cost Valkey
+# more than all the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in another slot.
+# An item = its `Op` in one byte, then its fields (see `frame`). A list = its length, then its elements; blobs = a list of name, data ...
+#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease lives (0/1); token, expected token, index (four bytes),
+#          append id, head, new head, number of records (four bytes), records; if wide: outcome, blobs, needed blobs, taken commands
+#   ADMIT  admission, records, head, nonce, owner token, append id, blobs
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
 #   DELETE, META  nothing
 #   PUT    name, data
 # KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
-# or that of the documents for PUT.
-# Answers: a number = done (1 for APPEND); an array starting with a word = refused; ADMIT and META answer
-# {created, token, index, head, status, admission, outcome, expired, size}.
-TRANSITION = """
-local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = tonumber(ARGV[1]), tonumber(ARGV[2]), tonumber(ARGV[3])
+# or that of the documents for PUT. Then those of the index.
+# Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
+# ADMIT for a run that exists, answer {created, token, index, head, status, admission, outcome, expired, size}.
+_TRANSITION = """
+local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
+local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
 local NO_OWNER = '0:'
 local items, cursor = ARGV[5], 1
-local unpack_fields, call, try = struct.unpack, redis.call, redis.pcall
+local unpack_fields, byte, format, call, try = struct.unpack, string.byte, string.format, redis.call, redis.pcall
 
 local function take()
   local field
@@ -96,6 +142,10 @@ local function foreign(key, kind)
   local found = redis.pcall('TYPE', key)
   if found.err then return {'error', found.err} end
   if found.ok ~= 'none' and found.ok ~= kind then return {'foreign', key} end
+end
+
+local function has_side_keys(at)
+  return try('EXISTS', KEYS[at + 2], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5]) ~= 0
 end
 
 local function foreign_among(at)
@@ -134,6 +184,10 @@ local function describe(at, created)
 end
 
 local function push_all(log, records)
+  if #records == 1 then
+    call('RPUSH', log, records[1])
+    return #records[1]
+  end
   local size = 0
   for from = 1, #records, 200 do
     call('RPUSH', log, unpack(records, from, math.min(from + 199, #records)))
@@ -150,16 +204,24 @@ local function put_blobs(key, blobs)
   return size
 end
 
-local function bury(e, at)
-  local admission = redis.call('HGET', KEYS[at], 'admission')
-  redis.call('HSET', KEYS[at], 'outcome', e.outcome)
-  local stone = cmsgpack.pack({admission, e.outcome, e.new_head, e.token, e.append_id})
-  redis.call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
-  for _, k in ipairs({at, at + 1, at + 3, at + 4, at + 5}) do redis.call('PEXPIRE', KEYS[k], RETENTION_MS) end
+local function run_id(at) return string.match(KEYS[at], '{(.*)}') end
+
+-- The index is a list of hints that readers correct: no append fails because of it.
+local function relist(at, from, to)
+  if not HAS_INDEX then return end
+  local run = run_id(at)
+  if type(try('ZADD', to, next_score(), run)) == 'number' then try('ZREM', from, run) end
+end
+
+local function bury(at, outcome, head, token, append_id, has_more)
+  local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token, append_id})
+  call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
+  for _, k in ipairs(has_more and {0, 1, 3, 4, 5} or {0, 1}) do call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
+  relist(at, OPEN, FINISHED)
 end
 
 local function dig_up(at)
-  redis.call('HDEL', KEYS[at], 'outcome')
+  relist(at, FINISHED, OPEN)
   redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
 end
@@ -172,79 +234,88 @@ local function blob_missing(key, needed, brought)
   end
 end
 
-local function append_without_log(e, at)
+local function append_without_log(at, token, expected, append_id)
   local stone, problem = read_tombstone(at)
   if problem then return problem end
   if not stone then return {'missing', NO_OWNER, 0, ''} end
-  if stone.token == e.token and stone.last == e.append_id then return 1 end
-  return {stone.token == e.expected and 'finished' or 'fenced', stone.token, 0, stone.head}
+  if stone.token == token and stone.last == append_id then return 1 end
+  return {stone.token == expected and 'finished' or 'fenced', stone.token, 0, stone.head}
 end
 
-local function read_append()
-  local token, append_id, index, head, new_head, expected, leased, status
-  token, append_id, index, head, new_head, expected, leased, status, cursor =
-    unpack_fields('>I4c0I4c0I4c0I4c0I4c0I4c0I4c0I4c0', items, cursor)
-  local records, wide = take_list(), take()
-  local e = {token = token, append_id = append_id, index = tonumber(index), head = head, new_head = new_head, expected = expected,
-    leased = leased == '1', status = status, records = records, wide = wide ~= '0'}
-  if not e.wide then return e, 3 end
-  e.reopens, e.outcome, e.blobs, e.needs, e.taken = wide == '2', take(), take_list(), take_list(), take_list()
-  return e, 6
+-- Each operation takes all its fields and keys first, whatever it answers.
+local next_key = 1
+
+local function take_keys(count)
+  next_key = next_key + count
+  return next_key - count
 end
 
-local function append(e, at)
+local function append()
+  local wide, status, leased, token, expected, position, append_id, head, new_head, count, outcome, blobs, needs, taken
+  wide, status, leased, token, expected, position, append_id, head, new_head, count, cursor =
+    unpack_fields('>BBBI4c0I4c0I4I4c0I4c0I4c0I4', items, cursor)
+  local at, records = take_keys(wide > 0 and 6 or 3), {}
+  for i = 1, count do records[i] = take() end
+  if wide > 0 then outcome, blobs, needs, taken = take(), take_list(), take_list(), take_list() end
+  status = STATUS[status]
+
   local m = try('HMGET', KEYS[at], 'token', 'last', 'status', 'head', 'size')
   if m.err then return failed(m.err, KEYS[at]) end
   local owner = m[1]
-  if not owner then return append_without_log(e, at) end
-  if owner == e.token and m[2] == e.append_id then return 1 end
+  if not owner then return append_without_log(at, token, expected, append_id) end
+  if owner == token and m[2] == append_id then return 1 end
   local index, problem = length(KEYS[at + 1])
-  if owner ~= e.expected then return {'fenced', owner, index, m[4]} end
-  if m[3] == 'finished' and not e.reopens then return {'finished', owner, index, m[4]} end
-  if e.leased and m[3] == 'open' then return {'leased', owner, index, m[4]} end
+  if owner ~= expected then return {'fenced', owner, index, m[4]} end
+  if m[3] == 'finished' and wide ~= 2 then return {'finished', owner, index, m[4]} end
+  if leased == 1 and m[3] == 'open' then return {'leased', owner, index, m[4]} end
   if problem then return problem end
-  if index ~= e.index or m[4] ~= e.head then return {'moved', owner, index, m[4]} end
-  local size = tonumber(m[5])
-  if e.wide then
-    problem = foreign_among(at)
+  if index ~= position or m[4] ~= head then return {'moved', owner, index, m[4]} end
+  local size, has_more = m[5], false
+  if wide > 0 then
+    has_more = #blobs > 0 or has_side_keys(at)
+    problem = has_more and foreign_among(at)
     if problem then return problem end
-    if blob_missing(KEYS[at + 3], e.needs, e.blobs) then return {'no_blob', owner, index, m[4]} end
-    size = size + put_blobs(KEYS[at + 3], e.blobs)
+    if blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', owner, index, m[4]} end
+    size = size + put_blobs(KEYS[at + 3], blobs)
     if m[3] == 'finished' then dig_up(at) end
+    for _, id in ipairs(taken) do call('HDEL', KEYS[at + 4], id) end
   end
-  size = size + push_all(KEYS[at + 1], e.records)
-  call('HSET', KEYS[at], 'last', e.append_id, 'head', e.new_head, 'size', size)
-  if owner ~= e.token then redis.call('HSET', KEYS[at], 'token', e.token) end
-  if m[3] ~= e.status then redis.call('HSET', KEYS[at], 'status', e.status) end
-  if e.wide then
-    for _, id in ipairs(e.taken) do redis.call('HDEL', KEYS[at + 4], id) end
-    if e.status == 'finished' then bury(e, at) end
+  size = format('%d', size + push_all(KEYS[at + 1], records))
+  if owner == token and m[3] == status and wide == 0 then
+    call('HSET', KEYS[at], 'last', append_id, 'head', new_head, 'size', size)
+    return 1
   end
+  if status ~= 'finished' then outcome = '' end
+  call('HSET', KEYS[at], 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
+  if status == 'finished' then bury(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
 
-local function read_admit()
-  return {admission = take(), record = take(), head = take(), nonce = take(), blobs = take_list()}, 6
-end
-
-local function admit(e, at)
-  local present = describe(at, 0)
-  if present[1] ~= 'missing' then
-    if present[1] == 0 and redis.call('HGET', KEYS[at], 'nonce') == e.nonce then present[1] = 1 end
-    return present
+local function admit()
+  local at = take_keys(6)
+  local admission, records, head, nonce, token, append_id, blobs = take(), take_list(), take(), take(), take(), take(), take_list()
+  if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
+    local present = describe(at, 0)
+    if present[1] ~= 'missing' then
+      if present[1] == 0 and call('HGET', KEYS[at], 'nonce') == nonce then present[1] = 1 end
+      return present
+    end
+    local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
+    if problem then return problem end
   end
-  local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
-  if problem then return problem end
-  local size = #e.record + put_blobs(KEYS[at + 3], e.blobs)
-  redis.call('RPUSH', KEYS[at + 1], e.record)
-  redis.call('HSET', KEYS[at], 'token', NO_OWNER, 'last', '', 'status', 'open', 'head', e.head, 'size', size,
-    'admission', e.admission, 'nonce', e.nonce)
-  return {1, NO_OWNER, 1, e.head, 'open', e.admission, '', 0, size}
+  if HAS_INDEX then
+    local problem = foreign(OPEN, 'zset')
+    if problem then return problem end
+    call('ZADD', OPEN, next_score(), run_id(at))
+  end
+  local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
+  call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,
+    'admission', admission, 'nonce', nonce)
+  return 1
 end
 
-local function read_push() return {id = take(), body = take(), nonce = take()}, 6 end
-
-local function push(e, at)
+local function push()
+  local at, e = take_keys(6), {id = take(), body = take(), nonce = take()}
   local status = redis.pcall('HGET', KEYS[at], 'status')
   if type(status) == 'table' then return failed(status.err, KEYS[at]) end
   if not status then return 0 end
@@ -260,7 +331,8 @@ local function push(e, at)
   return 1
 end
 
-local function delete(e, at)
+local function delete()
+  local at = take_keys(6)
   local m = redis.pcall('HMGET', KEYS[at], 'status', 'size')
   if m.err then return failed(m.err, KEYS[at]) end
   if not m[1] then return 0 end
@@ -271,64 +343,24 @@ local function delete(e, at)
   return tonumber(m[2])
 end
 
-local function meta(e, at) return describe(at, 0) end
+local function meta() return describe(take_keys(3), 0) end
 
-local function read_delete() return {}, 6 end
-
-local function read_meta() return {}, 3 end
-
-local function read_put() return {name = take(), data = take()}, 1 end
-
-local function put(e, at)
+local function put()
+  local at, name, data = take_keys(1), take(), take()
   local problem = foreign(KEYS[at], 'hash')
   if problem then return problem end
-  redis.call('HSET', KEYS[at], e.name, e.data)
+  redis.call('HSET', KEYS[at], name, data)
   return 1
 end
 
-local ops = {
-  {read_append, append}, {read_admit, admit}, {read_push, push}, {read_delete, delete}, {read_meta, meta}, {read_put, put}
-}
-local answers, at = {}, 1
+local ops, answers = {append, admit, push, delete, meta, put}, {}
 for i = 1, tonumber(ARGV[4]) do
-  local op = ops[tonumber(take())]
-  local e, keys = op[1]()
-  answers[i] = op[2](e, at)
-  at = at + keys
+  cursor = cursor + 1
+  answers[i] = ops[byte(items, cursor - 1)]()
 end
 return answers
 """
-
-# KEYS: open, finished. ARGV: grace in microseconds, then pairs of (move, run id). Scores are the server's time in microseconds.
-# An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
-# renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
-# earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
-# is tried again after its end.
-INDEX = """
-local time = redis.call('TIME')
-local now, grace = time[1] * 1000000 + time[2], tonumber(ARGV[1])
-for i = 2, #ARGV, 2 do
-  local move, run = ARGV[i], ARGV[i + 1]
-  local since = redis.call('ZSCORE', KEYS[1], run)
-  if move == 'open' then
-    if not since or now - since > grace then redis.call('ZADD', KEYS[1], now, run) end
-  elseif move == 'finish' or move == 'keep' then
-    local ended = redis.call('ZSCORE', KEYS[2], run)
-    local is_earlier = move == 'finish' and since and ended and tonumber(ended) < tonumber(since)
-    if not ended or is_earlier then redis.call('ZADD', KEYS[2], now, run) end
-    redis.call('ZREM', KEYS[1], run)
-  elseif move == 'sweep' then
-    if since and now - since > grace then redis.call('ZREM', KEYS[1], run) end
-  elseif move == 'drop' then
-    redis.call('ZREM', KEYS[2], run)
-  elseif move == 'reopen' then
-    redis.call('ZADD', KEYS[1], now, run)
-    redis.call('ZREM', KEYS[2], run)
-  end
-  now = now + 1
-end
-return 1
-"""
+TRANSITION = _INDEX_KEYS + _TRANSITION
 
 REVOKED = b"revoked"
 """The value of a lease that was revoked; "1" for others."""

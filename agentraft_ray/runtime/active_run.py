@@ -139,12 +139,12 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
 class LocalRun(ActiveRun):
     """A run that this process executes for a local caller.
 
-    `commits` is what its result is made of. `ended` is set when it has finished or waits for long, and holds the error of one that
+    `commits` is what its result is made of. `ended` is set when it has finished or waits for long, and with the `error` of one that
     cannot continue. Its steps see the context variables of the caller. `lapses` = how often the lease had ended when the owner of the
     run was last seen. `stopping` = the tasks of cancelled work, which may still clean up.
     """
 
-    __slots__ = ("_caller", "commits", "context", "ended", "lapses", "stopping", "tell")
+    __slots__ = ("_caller", "commits", "context", "ended", "error", "lapses", "stopping", "tell")
 
     def __init__(
         self,
@@ -163,7 +163,8 @@ class LocalRun(ActiveRun):
         self.tell = tell
         self.lapses = lapses
         self.context = contextvars.copy_context()
-        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.ended = asyncio.Event()
+        self.error: Exception | None = None
         self.stopping: list[asyncio.Task[None]] = []
         self._caller = asyncio.current_task()
 
@@ -178,9 +179,6 @@ class LocalRun(ActiveRun):
 
     def end(self, error: Exception | None = None) -> None:
         """It has ended here."""
-        if self.ended.done():
-            return
-        if error is None:
-            self.ended.set_result(None)
-        else:
-            self.ended.set_exception(error)
+        if not self.ended.is_set():
+            self.error = error
+            self.ended.set()

@@ -144,7 +144,7 @@ async def end_unattended(
             return True
         if not await logs.store.inbox(run_id):
             return False
-        claimed = await logs.claim(run_id, owner, meta, epoch, None)
+        claimed = await logs.claim(run_id, owner, meta, epoch)
         if claimed.kind is AnswerKind.LEASED:
             return False
         if claimed.kind is AnswerKind.FOREIGN:

@@ -124,8 +124,8 @@ class Coordinator:
         runs = await self._ready()
         environment = runs.environment
         plan = environment.plan if budget is None else environment.plan.within(budget_spec(budget))
-        created, _, _ = await environment.logs.admit(run_id, task_record(task, environment.limits), plan)
-        return self._in_background(runs, run_id, created=created)
+        admission = await environment.logs.admit(run_id, task_record(task, environment.limits), plan)
+        return self._in_background(runs, run_id, created=admission.created)
 
     async def pick_up(self, run_id: str) -> RunHandle:
         """Resume an existing run in the background, as `submit` does; one that waits only for people stays as it is until they decide.
@@ -244,6 +244,7 @@ class Coordinator:
         new_id = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
         state = await fork(environment.logs, check_run_id(run_id), step, new_id, environment.plan, environment.owner.id, new_keys=new_keys)
         runs.recovery.known.remember(new_id, Acknowledged(state.token, state.index, state.head))
+        await environment.owner.release()  # any process may resume it
         return new_id
 
     @property
@@ -325,18 +326,13 @@ class Coordinator:
     async def _run(self, task: Task, run_id: str, hook: EventHook | None) -> RunResult:
         started = time.perf_counter()
         check_run_id(run_id)
-        environment: Environment | None = None
         try:
             runs = await self._ready()
-            environment = runs.environment
-            record = task_record(task, environment.limits)
-            created, meta, state = await environment.logs.admit(run_id, record, environment.plan)
+        except DurabilityUnverified:
+            raise
         except StoreError as error:
-            if isinstance(error, DurabilityUnverified):
-                raise
-            steps_total = (environment or self._make_environment()).plan.size
-            return error_result(run_id, error, steps_total, started)
-        return await runs.run(run_id, started, _sink(hook), (meta, state) if created else None)
+            return error_result(run_id, error, self._make_environment().plan.size, started)
+        return await runs.start(run_id, task_record(task, runs.environment.limits), started, _sink(hook))
 
     async def _decide(self, run_id: str, kind: str, step: str, by: str, note: str) -> None:
         runs = await self._ready()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
@@ -14,11 +15,12 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, CircuitBreaker, Permit, ScopedBreakers, ScopeStatus
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Checkpoint, CheckpointStore, Command, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Checkpoint, CheckpointStore, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     AgentRaftError,
     CircuitBreakerOpen,
+    DurabilityUnverified,
     FingerprintMismatch,
     LogCorrupted,
     LogRewound,
@@ -33,7 +35,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.outages import SCOPE
 from agentraft_ray.protocol.messages import AcquirePermit, Announce, AnyEvent, CallStands, PermitDenied, PermitGranted, StepCalled
 from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import Record, RolledBack, RunParked, StepCommitted, Wait, is_for_people
+from agentraft_ray.protocol.records import Record, RolledBack, RunParked, StepCommitted, TaskRecord, Wait, is_for_people
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.active_run import LocalRun
@@ -43,7 +45,7 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, Program
 from agentraft_ray.runtime.differences import changed_between
 from agentraft_ray.runtime.executor import LocalExecutor, StepRunner
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import AcknowledgedLogs, RunLogs
+from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs
 from agentraft_ray.runtime.observers import EventSink, resumed, told_of
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
@@ -248,20 +250,20 @@ class LocalEngine:
         limits = self._environment.limits
         try:
             self._appends.after(begin, *arguments)
-            if not run.ended.done():
-                await asyncio.wait([run.ended])
+            await run.ended.wait()
         except asyncio.CancelledError:
             self._appends.after(self.scheduler.release, run)
-            await asyncio.wait([run.ended], timeout=limits.drain_s)
-            if run.ended.done():
-                run.ended.exception()  # it was cancelled, whatever other outcome it has
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.drain_s):
+                    await run.ended.wait()
             raise
         finally:
             if not run.is_gone:
                 self.scheduler.drop(run)
             if run.stopping:  # a step that ignores its cancellation is left behind
                 await asyncio.wait(run.stopping, timeout=limits.drain_s)
-        run.ended.result()
+        if run.error is not None:
+            raise run.error
 
     # --- what the scheduler says ---------------------------------------------------------------------------------------------
 
@@ -368,15 +370,27 @@ class LocalRuns:
         self._all_done = asyncio.Event()
         self._is_closing = False
 
-    async def run(self, run_id: str, started: float, sink: EventSink | None, fresh: tuple[RunMeta, RunState] | None = None) -> RunResult:
+    async def start(self, run_id: str, task: TaskRecord, started: float, sink: EventSink | None) -> RunResult:
+        """Admit a task, and `run` its run. Raises RunIdConflict and DurabilityUnverified too."""
+        try:
+            if run_id not in self._turns and self.recovery.known.get(run_id) is None:
+                return await self._run(run_id, started, sink, task)
+            await self.environment.logs.admit(run_id, task, self.environment.plan)  # a conflict does not wait for its turn
+            return await self._run(run_id, started, sink)
+        except DurabilityUnverified:
+            raise
+        except StoreError as error:
+            return self._failed(run_id, error, started)
+
+    async def run(self, run_id: str, started: float, sink: EventSink | None) -> RunResult:
         """Continue a run until it has finished or waits. If another coordinator owns it, this waits until its lease expires, and then takes
         the run over.
 
-        `fresh` = the run as it was just admitted. `started` = `time.perf_counter()` at the begin of the call. Store errors are
-        results. Raises RunNotFound, RunExpired, FingerprintMismatch.
+        `started` = `time.perf_counter()` at the begin of the call. Store errors are results. Raises RunNotFound, RunExpired,
+        FingerprintMismatch.
         """
         try:
-            return await self._run(run_id, started, sink, fresh)
+            return await self._run(run_id, started, sink)
         except StoreError as error:
             return self._failed(run_id, error, started)
 
@@ -455,20 +469,29 @@ class LocalRuns:
                     await self._all_done.wait()
             except TimeoutError:
                 _log.warning("%d runs did not end when their coordinator was closed; their store is closed under them", self._under_way)
+        await self.environment.owner.release()
         if self.environment.children is not None:
             await self.environment.children.close()
 
     # --- one life ------------------------------------------------------------------------------------------------------------
 
-    async def _run(self, run_id: str, started: float, sink: EventSink | None, fresh: tuple[RunMeta, RunState] | None = None) -> RunResult:
-        """`run`, but errors of the store are raised as long as the run is not driven."""
+    async def _run(self, run_id: str, started: float, sink: EventSink | None, task: TaskRecord | None = None) -> RunResult:
+        """`run`, but errors of the store are raised as long as the run is not driven. A `task` is admitted first."""
+        environment = self.environment
         turn = self._turns.setdefault(run_id, asyncio.Lock())  # claims do not keep one owner from itself
-        is_ours = fresh is not None
+        is_ours = has_succeeded = False
         self._under_way += 1
         try:
-            async with turn, self.environment.owner:
-                is_ours = is_ours or self.recovery.known.get(run_id) is not None
-                return await self._one_after_another(run_id, started, sink, fresh)
+            async with turn:
+                await environment.owner.enter()
+                try:
+                    new = None if task is None else await environment.logs.admit(run_id, task, environment.plan, environment.owner.id)
+                    is_ours = (new is not None and new.created) or self.recovery.known.get(run_id) is not None
+                    result = await self._one_after_another(run_id, started, sink, new)
+                    has_succeeded = result.success
+                    return result
+                finally:
+                    await environment.owner.leave(keeps_lease=has_succeeded)
         except RunNotFound:
             if not is_ours:
                 raise
@@ -480,27 +503,25 @@ class LocalRuns:
             if not self._under_way:
                 self._all_done.set()
 
-    async def _one_after_another(
-        self, run_id: str, started: float, sink: EventSink | None, fresh: tuple[RunMeta, RunState] | None
-    ) -> RunResult:
-        logs = self.environment.logs
+    async def _one_after_another(self, run_id: str, started: float, sink: EventSink | None, new: PendingAdmission | None) -> RunResult:
         rewound = ""
         waits = False
         trace: RunTrace | None = None
         while True:
-            if fresh is not None:
-                meta, admitted = fresh
-                fresh = None
+            admitted = None
+            if new is not None and new.is_claimed:
+                admitted, trace, new = new.state, new.trace, None
+                answer = Answer(AnswerKind.APPENDED, admitted.token, admitted.index, admitted.head)
             else:
-                meta, admitted = await logs.meta(run_id), None
+                meta = await self.environment.logs.meta(run_id)
                 if meta.status == "finished":
                     self.recovery.known.forget(run_id)
                     return await self.logged_result(run_id, started, sink)
                 if not waits and self.recovery.known.get(run_id) is None:
                     await self.refuse_changed(run_id)
-            rewound = rewound or self.recovery.lost(run_id, meta)
-            trace = trace or await self._traced(run_id, admitted)
-            answer = await self.recovery.claim(run_id, meta, trace, admitted)
+                rewound = rewound or self.recovery.lost(run_id, meta)
+                trace = trace or await self._traced(run_id)
+                answer = await self.recovery.claim(run_id, meta, trace)
             if answer.kind is not AnswerKind.APPENDED:
                 if self._is_closing:
                     return self._failed(run_id, RunWaiting(f"run {run_id}: another coordinator works on it", run_id=run_id), started)
@@ -627,11 +648,11 @@ class LocalRuns:
             )
         await refuse_unreadable(self.environment.logs, run_id, self.environment.compiled)
 
-    async def _traced(self, run_id: str, admitted: RunState | None) -> RunTrace | None:
+    async def _traced(self, run_id: str) -> RunTrace | None:
         """The spans of the life that begins now, in the trace that the run was admitted with."""
         if tracing() is None:  # else the log need not be asked
             return None
-        root = admitted.trace if admitted is not None else (await self.environment.logs.admitted(run_id)).trace
+        root = (await self.environment.logs.admitted(run_id)).trace
         return traced(self.environment.plan, run_id, root)
 
     async def _pause(self, run_id: str, refused: Answer) -> None:

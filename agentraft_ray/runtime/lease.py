@@ -28,30 +28,54 @@ class Owner:
         self._ttl_s = ttl_s
         self._renewed_at = 0.0
         self._users = 0
-        self._task: asyncio.Task[None] | None = None
+        self._is_held = False
+        self._is_to_release = False  # when the last user leaves
+        self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None
         self._changing = asyncio.Lock()  # the release of a lease must not overtake its next renewal
 
-    async def __aenter__(self) -> Owner:
-        """Hold the lease while there is at least one user inside. Raises StoreError when it cannot be had."""
+    async def enter(self) -> None:
+        """Hold the lease, and renew it while there is at least one user. Raises StoreError when it cannot be had."""
+        if not self._users and not self._is_fresh:
+            async with self._changing:
+                if not self._users and not self._is_fresh:
+                    await self._renew()
+                    self._is_held = True
+        self._users += 1
+        self._renew_later()
+
+    async def leave(self, *, keeps_lease: bool = False) -> None:
+        """One user less. With `keeps_lease` it leaves no run that others could want: the lease is left to the next user, or expires."""
+        self._users -= 1
+        if self._is_to_release or not keeps_lease or self._renewal is not None:
+            await self.release()
+
+    async def release(self) -> None:
+        """Give the lease up, as soon as it has no user."""
+        self._is_to_release = True
         async with self._changing:
-            if self._task is None:  # also if the last user has left, and is about to release the lease
-                await self._renew()
-                self._task = asyncio.create_task(self._keep_alive(), name=f"lease of {self.id}")
-            self._users += 1
+            if self._users or not self._is_held:
+                return
+            self._is_held = self._is_to_release = False
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+            if self._renewal is not None:
+                self._renewal.cancel()
+                await asyncio.wait([self._renewal])
+            with contextlib.suppress(StoreError):
+                await self._store.release_lease(self.id)
+
+    async def __aenter__(self) -> Owner:
+        await self.enter()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._users -= 1
-        async with self._changing:
-            if self._users == 0 and self._task is not None:
-                tasks = [task for task in (self._task, self._renewal) if task is not None]
-                self._task = None
-                for task in tasks:
-                    task.cancel()
-                await asyncio.wait(tasks)
-                with contextlib.suppress(StoreError):
-                    await self._store.release_lease(self.id)
+        await self.leave()
+
+    @property
+    def _is_fresh(self) -> bool:
+        return self._is_held and time.monotonic() - self._renewed_at < self._ttl_s / 4
 
     @property
     def is_late(self) -> bool:
@@ -65,16 +89,33 @@ class Owner:
     async def alive(self) -> None:
         """Wait until the lease is fresh. Raises StoreError when the store cannot be reached within its own deadline."""
         while self.is_late:
-            if self._renewal is None or self._renewal.done():  # one for all runs that wait; a done one would not even yield
-                self._renewal = asyncio.create_task(self._renew(), name=f"late lease of {self.id}")
-                self._renewal.add_done_callback(self._renewed)
-            await asyncio.shield(self._renewal)
+            await asyncio.shield(self._renewing())
+
+    def _renewing(self) -> asyncio.Task[None]:
+        """The renewal in flight: one for all runs that wait."""
+        if self._renewal is None or self._renewal.done():  # a done one would not even yield
+            self._renewal = asyncio.create_task(self._renew(), name=f"lease of {self.id}")
+            self._renewal.add_done_callback(self._renewed)
+        return self._renewal
 
     def _renewed(self, renewal: asyncio.Task[None]) -> None:
         if self._renewal is renewal:
             self._renewal = None
-        if not renewal.cancelled():
-            renewal.exception()  # every waiting run has had the error; it needs no further log entry
+        if renewal.cancelled():
+            return
+        if renewal.exception() is not None:  # `is_late` stops dispatch meanwhile
+            _log.warning("the lease of coordinator %s was not renewed: %s", self.id, renewal.exception())
+        if not self.is_revoked:
+            self._renew_later()
+
+    def _renew_later(self) -> None:
+        if self._timer is None and self._is_held:
+            self._timer = asyncio.get_running_loop().call_later(self._ttl_s / 4, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._users:
+            self._renewing()
 
     async def _renew(self) -> None:
         asked_at = time.monotonic()
@@ -91,11 +132,3 @@ class Owner:
         if self._renewed_at and time.monotonic() - self._renewed_at > self._ttl_s:
             self.lapses += 1
         self._renewed_at = asked_at
-
-    async def _keep_alive(self) -> None:
-        while True:
-            await asyncio.sleep(self._ttl_s / 4)
-            try:
-                await self._renew()
-            except StoreError as error:  # the store's own deadline paces this; `is_late` stops dispatch meanwhile
-                _log.warning("the lease of coordinator %s was not renewed: %s", self.id, error)

@@ -7,14 +7,23 @@ from collections.abc import AsyncIterator, Callable
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Checkpoint, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, Checkpoint, NewRun, RunMeta, RunStore
 from agentraft_ray.checkpoint.codec import as_first_written, decode_output, encode_output
 from agentraft_ray.checkpoint.declared import TASK_INPUTS
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
-from agentraft_ray.errors import ForeignKey, InvalidConfig, LogCorrupted, OutputNotEncodable, PayloadTooLarge, RunExpired, RunNotFound
+from agentraft_ray.errors import (
+    ForeignKey,
+    InvalidConfig,
+    LogCorrupted,
+    OutputNotEncodable,
+    PayloadTooLarge,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
 from agentraft_ray.events import verdict_of
-from agentraft_ray.identity import GENESIS, OwnerToken, chain, digest_of_parts
+from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest_of_parts
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.messages import Ready
@@ -33,11 +42,12 @@ from agentraft_ray.protocol.records import (
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.differences import conflict
 from agentraft_ray.runtime.sanitize import plain_text
-from agentraft_ray.telemetry.tracing import current_trace, tracing
+from agentraft_ray.telemetry.tracing import current_trace, traced, tracing
 
 __all__ = [
     "Acknowledged",
     "AcknowledgedLogs",
+    "PendingAdmission",
     "RunLogs",
     "append_entry",
     "blob_of",
@@ -136,21 +146,16 @@ class RunLogs:
         self.store = store
         self.seal = seal
 
-    async def admit(self, run_id: str, task: TaskRecord, plan: Plan) -> tuple[bool, RunMeta, RunState]:
-        """Make the run exist; durable on return. (created here, the run's store entry, the state after admission).
+    async def admit(self, run_id: str, task: TaskRecord, plan: Plan, owner: str = "") -> PendingAdmission:
+        """Make the run exist, claimed by `owner` if there is one; durable on return.
 
         Raises RunIdConflict if the id belongs to another task, or to a run of another pipeline that has not finished, RunExpired if only a
         tombstone is left.
         """
-        spans = tracing()
-        span = spans.admission(plan, run_id, current_trace()) if spans is not None else None
-        wanted, stored, state = self.admission(run_id, task, plan, span.context if span is not None else "")
-        created, meta = await self.store.admit(run_id, wanted, stored, state.head)
-        if span is not None and created:
-            span.end()
-        if not created:
-            await self.refuse_another(run_id, task, plan, meta)
-        return created, meta, state
+        admission = PendingAdmission(self, run_id, task, plan, owner, current_trace())
+        [answer] = await self.store.admit_many([admission.new])
+        await admission.settle(answer)
+        return admission
 
     def admission(self, run_id: str, task: TaskRecord, plan: Plan, trace: str = "") -> tuple[bytes, bytes, RunState]:
         """What admits a run: its digest, its first record as it is stored, and the state that it leads to."""
@@ -189,17 +194,12 @@ class RunLogs:
         if not is_same(stored.task, task) or (meta.status != "finished" and before.fingerprint != plan.fingerprint):
             raise conflict(run_id, (stored.task, before), task, plan)
 
-    async def claim(self, run_id: str, owner: str, meta: RunMeta, remembered: int, admitted: RunState | None, trace: str = "") -> Answer:
+    async def claim(self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = "") -> Answer:
         """Take over the run with the store entry `meta`. The log may be read only after the claim is stored.
 
-        `remembered` = the highest epoch that this process knows of. A state that equals the log before the claim (a run that was
-        admitted just now) may be given as `admitted`; it then takes the claim in and need not be read.
+        `remembered` = the highest epoch that this process knows of.
         """
-        entry, record = self.claim_entry(run_id, owner, meta, remembered, trace)
-        answer = await self.store.append(entry)
-        if answer.kind is AnswerKind.APPENDED and admitted is not None:
-            admitted.apply(record, entry.records[0])
-        return answer
+        return await self.store.append(self.claim_entry(run_id, owner, meta, remembered, trace)[0])
 
     def claim_entry(self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = "") -> tuple[AppendEntry, OwnerClaimed]:
         """The append that takes over the run with the store entry `meta`, and the record in it."""
@@ -303,6 +303,44 @@ class RunLogs:
 
     def refuse_foreign(self, run_id: str) -> ForeignKey:
         return ForeignKey(f"a key of run {run_id!r} holds a value of another program; use another run id or store prefix", key=run_id)
+
+
+class PendingAdmission:
+    """A new run on its way to the store. Send `new`, and give the answer to `settle`.
+
+    After that, `created` = this admission has made the run. `is_claimed` = `owner` has it too, by the same write: then `state` is the fold
+    of its log, and `trace` has the spans of this epoch. `parent` = the trace context of the caller.
+    """
+
+    __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
+
+    def __init__(self, logs: RunLogs, run_id: str, task: TaskRecord, plan: Plan, owner: str, parent: str) -> None:
+        self._logs = logs
+        self.created = self.is_claimed = False
+        spans = tracing()
+        self._span = None if spans is None else spans.admission(plan, run_id, parent)
+        wanted, stored, self.state = logs.admission(run_id, task, plan, parent if self._span is None else self._span.context)
+        self.trace = traced(plan, run_id, self.state.trace) if owner and spans is not None else None
+        entry, head = None, self.state.head
+        if owner:
+            unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
+            entry, self._claim = logs.claim_entry(run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context)
+        self.new = NewRun(run_id, wanted, stored, head, claim=entry)
+
+    async def settle(self, answer: Admission | StoreError) -> None:
+        """Take the store's answer. Raises it if it is an error, and as `RunLogs.refuse_another` does."""
+        if isinstance(answer, StoreError):
+            raise answer
+        state, claim = self.state, self.new.claim
+        if not answer.created:
+            await self._logs.refuse_another(state.run_id, state.task, state.plan, answer.meta)
+            return
+        self.created = True
+        if self._span is not None:
+            self._span.end()
+        if claim is not None and answer.meta.head == claim.new_head:
+            self.is_claimed = True
+            state.apply(self._claim, claim.records[0])
 
 
 def _expired(run_id: str, meta: RunMeta) -> RunExpired:

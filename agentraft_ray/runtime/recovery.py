@@ -17,8 +17,6 @@ from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["Recovered", "Recovery", "refuse_unreadable", "rewound_record"]
 
-"""Begins the reason of a run that is parked because its log has lost acknowledged records. A person has to check it first."""
-
 _DETAIL_CHARS_MAX = 500
 
 
@@ -43,10 +41,10 @@ class Recovery:
         known = self.known.get(run_id)
         return "" if known is None else known.lost(meta)
 
-    async def claim(self, run_id: str, meta: RunMeta, trace: RunTrace | None, admitted: RunState | None = None) -> Answer:
+    async def claim(self, run_id: str, meta: RunMeta, trace: RunTrace | None) -> Answer:
         """Take over the run with the store entry `meta`. Only a claim that was APPENDED allows `restore`. See `RunLogs.claim`."""
         epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
-        return await self._logs.claim(run_id, self._owner, meta, epoch, admitted, context)
+        return await self._logs.claim(run_id, self._owner, meta, epoch, context)
 
     async def restore(self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None) -> Recovered:
         """Read a run that was claimed; `note` sees every record, with the state that it led to.

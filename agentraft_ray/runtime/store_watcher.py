@@ -40,12 +40,18 @@ class StoreWatcher:
         self._waiting: dict[str, list[asyncio.Event]] = {}
         self._lengths: dict[str, int] = {}  # of logs that are to be watched for growth
         self._poller: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
         self._turns = [0, 0]
         self._is_lost = False
 
     def watch(self) -> None:
         """Start, unless it has started."""
-        if self._poller is None or self._poller.done():
+        if self._timer is None and (self._poller is None or self._poller.done()):  # no task for runs that are over before the first poll
+            self._timer = asyncio.get_running_loop().call_later(self._poll_s, self._start)
+
+    def _start(self) -> None:
+        self._timer = None
+        if self._active or self._waiting:
             self._poller = asyncio.create_task(self._poll(), name="store watcher")
 
     async def rest(self) -> None:
@@ -94,7 +100,6 @@ class StoreWatcher:
 
     async def _poll(self) -> None:
         while self._active or self._waiting:
-            await asyncio.sleep(self._poll_s)
             active, self._turns[0] = in_turn(self._active, self._turns[0])
             for run_id in active:
                 with contextlib.suppress(StoreError):
@@ -107,6 +112,7 @@ class StoreWatcher:
                     if not self._is_lost:
                         _log.warning("%d runs wait, and their store does not answer: %s", len(self._waiting), error)
                     self._is_lost = True
+            await asyncio.sleep(self._poll_s)
 
     async def _look_at_waiting(self) -> None:
         run_ids = list(self._waiting)

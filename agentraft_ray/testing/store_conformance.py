@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.checkpoint.base import (
+    Admission,
     Answer,
     AnswerKind,
     AppendEntry,
@@ -206,6 +207,19 @@ class StoreConformance:
             other = msgspec.structs.replace(new, nonce=secrets.token_bytes(8))
             first = await store.admit_many([new])
             assert await store.admit_many([new, other]) == [*first, (False, await store.meta(new.run_id))]
+
+    async def test_a_claim_that_comes_with_an_admission_is_written_once_and_only_to_a_new_run(self) -> None:
+        async with self.opened() as store:
+            run_id, head = new_run_id(), chain(GENESIS, b"first")
+            await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
+            pens = [LogWriter(store, one, OwnerToken(1, "owner"), 1, head) for one in (run_id, taken)]
+            claims = [pen.entry(b"claim", claim=NO_OWNER) for pen in pens]
+            answers = await store.admit_many([NewRun(one.run_id, digest(b"task"), b"first", head, claim=one) for one in claims])
+            assert answers == [Admission(True, await present(store, run_id)), Admission(False, await present(store, taken))]
+            assert await store.read(taken) == [b"first"]
+            assert (await pens[0].send(claims[0])).kind is AnswerKind.APPENDED, "whether or not the store has written it already"
+            assert (await pens[0].write(b"more")).kind is AnswerKind.APPENDED
+            assert await store.read(run_id) == [b"first", b"claim", b"more"]
 
     async def test_many_runs_are_looked_at_in_one_call(self) -> None:
         async with self.opened() as store:

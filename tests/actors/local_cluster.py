@@ -33,7 +33,7 @@ from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
 from agentraft_ray.checkpoint.calls import LoopState
 from agentraft_ray.checkpoint.connections import Reply
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -255,14 +255,14 @@ class Writing:
     def __init__(self, cluster: LocalCluster, life: _Life, store: RedisCheckpointStore) -> None:
         self._cluster = cluster
         self._life = life
-        self._append, self._append_many, self._here = store.append, store.append_many, store._calls.here
+        self._admit_many, self._append_many, self._here = store.admit_many, store.append_many, store._calls.here
         self._wired: set[int] = set()
-        store.append, store.append_many = self.append, self.append_many  # type: ignore[method-assign]
+        store.admit_many, store.append_many = self.admit_many, self.append_many  # type: ignore[method-assign]
         store._calls.here = self.here  # type: ignore[method-assign]
 
-    async def append(self, entry: AppendEntry) -> Answer:
-        self._cluster.tally.note_sent(entry)
-        return await self._append(entry)
+    async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
+        self._cluster.tally.sent.update((new.claim.records[0] + frame((new.claim.new_head,)), new.claim) for new in admissions if new.claim)
+        return await self._admit_many(admissions)
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
         self._cluster.tally.note_sent(*entries)
@@ -370,13 +370,13 @@ class LocalCluster:
         actor = CoordinatorActor(
             encode(settings), peer=lambda name: LocalPeer(self, name, life), leave=lambda _: self._leave(life), timings=self.timings
         )
-        Writing(self, life, actor.store.server)
-        life.stores.append(actor.store.server)
+        Writing(self, life, actor.store)
+        life.stores.append(actor.store)
         return actor
 
     def _store_of(self, life: _Life) -> ClusterStore:
         made = ClusterStore(self.spec, LocalPeer(self, names.store(self.name), life))
-        life.stores.append(made.server)
+        life.stores.append(made)
         return made
 
     def _reader_of(self, life: _Life) -> RedisCheckpointStore:

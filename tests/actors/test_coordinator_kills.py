@@ -12,7 +12,9 @@ import pytest
 from agentraft_ray import Event, EventType, Step
 from agentraft_ray.actors import failover
 from agentraft_ray.actors.rpc import names
+from agentraft_ray.checkpoint import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import AttemptFailed, OwnerClaimed
 from agentraft_ray.runtime.logs import RunLogs
@@ -132,18 +134,16 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-@pytest.mark.parametrize("place", [(SERVER, "append"), (STORE, "admit")], ids=["append", "admit"])
-@pytest.mark.parametrize("number", [1, 2, 4])
-async def test_a_coordinator_that_dies_around_a_write_loses_nothing(
-    cluster: LocalCluster, place: tuple[str, str], when: str, number: int
-) -> None:
+@pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
+async def test_a_coordinator_that_dies_around_a_write_loses_nothing(cluster: LocalCluster, when: str, number: int) -> None:
+    place = (SERVER, "append")
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b"), quick("c")])
     seen = {"calls": 0}
 
     def kill() -> None:
         seen["calls"] += 1
-        if seen["calls"] == number or (place[0] == STORE and seen["calls"] == 1):
+        if seen["calls"] == number:
             cluster.kill(SHARD)
         else:
             cluster.faults.kill_at.append((*place, when, kill))
@@ -258,7 +258,7 @@ async def test_appends_whose_connection_breaks_are_written_once(cluster: LocalCl
     await cluster.check("run")
 
 
-async def test_runs_go_on_without_a_store_actor_and_new_ones_wait_for_its_successor(cluster: LocalCluster) -> None:
+async def test_runs_start_and_go_on_without_a_store_actor(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     follower = await client.submit(compiled, "run")
@@ -266,11 +266,23 @@ async def test_runs_go_on_without_a_store_actor_and_new_ones_wait_for_its_succes
     cluster.kill(STORE, again=False)
     gates.of("b").set()
     assert (await client.result(follower)).success
-    later = asyncio.create_task(client.run(compiled, "later"))
-    await until(lambda: cluster.calls[STORE, "admit"] > 2, "its admission is tried again")
+    assert (await client.run(compiled, "later")).success
     cluster.begin(STORE)
-    assert (await later).success
     await cluster.check("run", "later")
+
+
+async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(cluster: LocalCluster) -> None:
+    client = await cluster.client()
+    store = cluster.lives[SHARD].actor.store
+    admit_many = store.admit_many
+
+    async def unanswered(admissions: list[NewRun]) -> list[StoreUnavailable]:
+        return [StoreUnavailable("no answer") for _ in await admit_many(admissions)]
+
+    store.admit_many = unanswered
+    with pytest.raises(StoreUnavailable):
+        await client.submit(client.host([quick("a")]), "run")
+    await until(lambda: cluster.tally.count("a"), "its owner resumes it")
 
 
 async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:

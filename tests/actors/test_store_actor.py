@@ -12,39 +12,26 @@ from agentraft_ray.actors.remote_store import (
     CallResult,
     ErrorValue,
     StoreSpec,
-    admissions_from,
-    admitted,
     error_from,
     limits_of,
     open_store,
     refusal_of,
 )
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.checkpoint.base import Admission, NewRun, RunMeta
-from agentraft_ray.errors import InvalidConfig, PayloadTooLarge, StoreError, StoreFull, StoreUnavailable
-from agentraft_ray.identity import OwnerToken
+from agentraft_ray.errors import InvalidConfig, PayloadTooLarge, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 
 NOWHERE = StoreSpec.server("unix:///nowhere/socket", limits=Limits(store_wait_s=0.05))
-NEWS = [NewRun("run", b"d", b"r", b"h")]
 
 
-def test_admissions_survive_the_way_there_and_back() -> None:
-    news = [NewRun(f"run-{number}", b"d", b"r", b"h", ((b"name", b"data"),), b"nonce") for number in range(2)]
-    assert decode(encode(news), list[NewRun]) == news
-    meta = RunMeta(OwnerToken(3, "owner"), 3, b"h" * 32, "parked", b"d", "", False, 9)
-    full = StoreFull("out of memory", key="k", odd=object())
-    back = admissions_from(news, admitted([Admission(True, meta), full]))
-    assert back[0] == Admission(True, meta)
-    assert (type(back[1]), str(back[1]), getattr(back[1], "fields", None)) == (StoreFull, "out of memory", {"key": "k"})
+async def refusal(actor: CheckpointStoreActor) -> Exception:
+    return error_from(decode(await actor.delete_run("run"), CallResult).refusal)
 
 
 def test_an_error_keeps_its_class_and_one_of_an_unknown_class_is_a_failure_of_the_store() -> None:
     error = error_from(refusal_of(PayloadTooLarge("too large", document="d", size_bytes=2, limit_bytes=1)))
     assert (type(error), str(error), error.limit_bytes) == (PayloadTooLarge, "too large", 1)
     assert type(error_from(ErrorValue("SystemExit", "text"))) is StoreError
-    [value] = admissions_from(NEWS, admitted([InvalidConfig("bad")]))
-    assert type(value) is StoreError, "in a batch only failures of the store are values"
 
 
 def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
@@ -62,22 +49,20 @@ def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
 
 async def test_an_actor_is_made_without_io_and_a_store_that_is_not_there_is_a_value() -> None:
     actor = CheckpointStoreActor(encode(NOWHERE))
-    news = NEWS * 2
-    assert [type(value) for value in admissions_from(news, await actor.admit(encode(news)))] == [StoreUnavailable] * 2
     for call in (actor.put_document("name", b"data"), actor.delete_run("run"), actor.renew_lease("owner", 5), actor.revoke_lease("owner")):
         refusal = decode(await call, CallResult).refusal
         assert refusal is not None
         assert refusal.kind == "StoreUnavailable"
     figures = await actor.stats()
-    assert (figures["calls"], figures["refused"], figures["in_flight"]) == (3, 3, 0)
+    assert (figures["calls"], figures["refused"], figures["in_flight"]) == (2, 2, 0)
     await actor.drain()
 
 
 async def test_a_spec_that_this_machine_cannot_use_does_not_keep_the_actor_from_answering() -> None:
     spec = msgspec.structs.replace(StoreSpec.embedded("data"), machine="elsewhere")
     actor = CheckpointStoreActor(encode(spec))
-    [value] = admissions_from(NEWS, await actor.admit(encode(NEWS)))
-    assert isinstance(value, StoreError)
+    value = await refusal(actor)
+    assert isinstance(value, InvalidConfig)
     assert "elsewhere" in str(value)
 
 
@@ -90,6 +75,6 @@ async def test_a_store_that_failed_to_open_is_opened_again_at_the_next_call(monk
     with monkeypatch.context() as patch:
         patch.setattr(actor._made(), "open", fail)
         with pytest.raises(OSError, match="too many"):
-            await actor.admit(encode(NEWS))
-    [value] = admissions_from(NEWS, await actor.admit(encode(NEWS)))
+            await refusal(actor)
+    value = await refusal(actor)
     assert isinstance(value, StoreUnavailable)

@@ -13,9 +13,8 @@ import pytest
 import redis
 
 from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec
-from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.checkpoint import Answer, AnswerKind, Command, NewRun
-from agentraft_ray.checkpoint.base import Admission, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
@@ -42,10 +41,10 @@ class TestClusterStore(StoreConformance):
 
     async def foreign_keys(self, store: RunStore) -> list[str]:
         assert isinstance(store, ClusterStore)
-        path = store.server.url.removeprefix("unix://")
+        path = store.url.removeprefix("unix://")
         pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=path)
         with redis.Redis(connection_pool=pool) as client:
-            return [key.decode() for key in client.scan_iter() if not store.server.keys.is_ours(key.decode())]
+            return [key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())]
 
 
 @pytest.fixture
@@ -80,9 +79,7 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
     peer.restart_when_lost = restart
     losses = getattr(peer, where)
     run_id, record = new_run_id(), b"first"
-    losses["admit"] = 2
-    assert (await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))).created, "its own repetition does not hide it"
-    assert [len(sent(peer, "admit")), len(set(sent(peer, "admit")))] == [3, 1], "the very same bytes"
+    await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
     losses["put_document"] = losses["renew_lease"] = losses["revoke_lease"] = 1
     await store.put_document("breaker", b"open")
     await store.renew_lease("zombie", 60)
@@ -99,18 +96,16 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
     assert (await present(store, run_id)).expired
 
 
-async def test_without_a_store_actor_admitted_runs_go_on_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
+async def test_without_a_store_actor_runs_go_on_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
     brief = msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2})
     store = ClusterStore(brief, peer)
     pens = [await admitted(store) for _ in range(3)]
-    peer.lose_before.update({"admit": 1_000, "renew_lease": 1_000})
-    values = await store.admit_many(new_runs(2))
-    assert [type(one) for one in values] == [StoreUnavailable] * 2
-    assert len({id(one) for one in values}) == 2, "to raise one is to change it"
+    peer.lose_before.update({"renew_lease": 1_000})
+    pens.append(await admitted(store))
     with pytest.raises(StoreUnavailable, match="store actor store .* resume the run"):
         await store.renew_lease("owner", 5)
     answers = await store.append_many([pen.entry(b"one") for pen in pens])
-    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 3
+    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 4
     assert await store.push_command(pens[0].run_id, Command("c", b"body"))
     await store.close()
 
@@ -168,35 +163,25 @@ async def test_of_a_thousand_entries_each_is_answered_alone(store: ClusterStore)
     assert found == [2 if kind == "appended" else 1 for kind in expected]
 
 
-async def test_messages_are_bounded_in_bytes(peer: ActorPeer) -> None:
-    store = ClusterStore(msgspec.structs.replace(peer.spec, limits={"batch_bytes_max": 10_000}), peer)
-    news = [new_runs(1, size)[0] for size in (4_000, 4_000, 4_000, 50_000, 100, 100)]
-    assert [one.created for one in await store.admit_many(news) if isinstance(one, Admission)] == [True] * 6
-    assert [len(decode(batch, list[NewRun])) for batch in sent(peer, "admit")] == [2, 1, 1, 2]
-    await store.close()
-
-
 async def test_a_draining_actor_hands_over_to_its_successor(store: ClusterStore, peer: ActorPeer) -> None:
     await peer.call("drain")
     await store.renew_lease("first", 60)
-    [new] = new_runs(1)
-    admitting = asyncio.create_task(store.admit_many([new]))
-    while len(sent(peer, "admit")) < 2:  # it was turned away
+    putting = asyncio.create_task(store.put_document("name", b"data"))
+    while len(sent(peer, "put_document")) < 2:  # it was turned away
         await asyncio.sleep(0.01)
-    assert not admitting.done()
+    assert not putting.done()
     peer.restart()
-    [admission] = await admitting
-    assert isinstance(admission, Admission)
-    assert admission.created
+    await putting
+    assert await store.document("name") == b"data"
 
 
 async def test_figures_tell_messages_from_round_trips(store: ClusterStore, peer: ActorPeer) -> None:
-    await store.admit_many(new_runs(1))
+    await store.put_document("first", b"data")
     before = await peer.call("stats")
-    await store.admit_many(new_runs(4))
+    await store.put_document("second", b"data")
     figures = await peer.call("stats")
-    gained = {name: figures[name] - before[name] for name in ("calls", "admissions", "batches", "items", "round_trips", "refused")}
-    assert gained == {"calls": 1, "admissions": 4, "batches": 1, "items": 4, "round_trips": 1, "refused": 0}
+    gained = {name: figures[name] - before[name] for name in ("calls", "batches", "items", "round_trips", "refused")}
+    assert gained == {"calls": 1, "batches": 1, "items": 1, "round_trips": 1, "refused": 0}
     assert figures["sent_bytes"] > before["sent_bytes"]
     assert figures["server_s"] > before["server_s"]
     assert figures["in_flight"] == 0

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 
 from agentraft_ray.checkpoint import AnswerKind, Command, RedisCheckpointStore
 from agentraft_ray.checkpoint.base import RunStore
@@ -332,3 +333,26 @@ async def test_an_embedded_server_that_was_killed_is_started_again(tmp_path: Pat
     assert (await store.read(pen.run_id))[2:] == [b"0", b"1"]
     await store.close()
     assert server.pid is None
+
+
+def test_on_uvloop_connections_that_were_reset_while_idle_are_made_anew() -> None:
+    """Actors run on uvloop, which raises RuntimeError for a write to such a connection."""
+
+    async def use(url: str) -> None:
+        store = RedisCheckpointStore(url)
+        pen = await admitted(store)
+        await store.read(pen.run_id)
+        pool = (await store._calls.here()).wire.client.connection_pool
+        for call in (store.read(pen.run_id), pen.write(b"one")):
+            for connection in (*pool._available_connections, *pool._in_use_connections):
+                if connection.is_connected:  # what the loop does when the peer resets a connection
+                    connection._reader.set_exception(ConnectionResetError())
+                    connection._reader.feed_eof = lambda: None
+                    connection._writer.transport.abort()
+            await asyncio.sleep(0.01)
+            assert await call
+        assert (await store.read(pen.run_id))[-1] == b"one"
+        await store.close()
+
+    with running(binaries()["bundled"]) as server:
+        uvloop.run(use(server.url))

@@ -33,7 +33,7 @@ class Gated:
     async def park(self, run_id: str, reason: str) -> None:
         """Put a run aside as an owner does that has gone since."""
         logs = self.ledger.logs
-        await logs.claim(run_id, "gone", await logs.meta(run_id), 0, None)
+        await logs.claim(run_id, "gone", await logs.meta(run_id), 0)
         machine = RunMachine(await logs.fold(run_id))
         machine.persist(RunParked((reason,), 0.0))
         ready = machine.take_ready()

@@ -81,7 +81,7 @@ async def test_who_cancels_a_run_that_is_taken_meanwhile_leaves_it_to_its_new_ow
     async def taken_over() -> None:
         store.table.leases.clear()
         await store.renew_lease("successor", 60.0)
-        assert (await logs.claim("r", "successor", await logs.meta("r"), 0, None)).kind is AnswerKind.APPENDED
+        assert (await logs.claim("r", "successor", await logs.meta("r"), 0)).kind is AnswerKind.APPENDED
 
     assert not await end_unattended(StandsStill(store, taken_over), "canceller", "r", poll_s=0.001)
     last = decode_record(store.table.runs["r"].records[-1])
