@@ -430,8 +430,7 @@ async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it
         one = asyncio.create_task(first.run(Task("t", id="r")))
         await begun.wait()
         owner = (await first._open()).owner
-        assert owner._task is not None
-        owner._task.cancel()  # it renews nothing any more, as if its process slept
+        owner._renew_later = lambda: None  # it renews its lease once more at most, as if its process slept
         store = (await second._open()).store
         while await store.lease_alive(owner.id):
             await asyncio.sleep(0.02)

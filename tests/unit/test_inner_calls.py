@@ -868,11 +868,11 @@ async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> N
     desk, asked, admits = Desk(), asyncio.Event(), asyncio.Event()
 
     class Slow(InMemoryCheckpointStore):
-        async def admit(self, run_id: str, *what: Any, **more: Any) -> Any:
-            if "." in run_id:
+        async def admit_many(self, admissions: Any) -> Any:
+            if "." in admissions[0].run_id:
                 asked.set()
                 await asyncio.shield(admits.wait())
-            return await super().admit(run_id, *what, **more)
+            return await super().admit_many(admissions)
 
     desk.store = Slow()
 
@@ -882,7 +882,7 @@ async def test_a_child_that_comes_to_exist_while_its_parent_ends_ends_too() -> N
 
     coordinator = desk.coordinator(Step("agent", lambda ctx: ctx.run(Pipeline([Step("hang", hang)], "inner"), Task("inner"))))
     run = await coordinator.submit(Task("t", id="r"))
-    await asked.wait()
+    await asyncio.wait_for(asked.wait(), 10.0)
     await run.cancel(by="ann")
     admits.set()
     assert (await run.result()).status == "cancelled"
