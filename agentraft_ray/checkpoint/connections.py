@@ -218,18 +218,21 @@ class ServerConnections:
         over a connection that is gone, so that there is nothing to wait for: then `mark` is a key to write behind it.
         Raises RedisError or OSError when the connection failed or durability was not reached: the outcome is unknown.
         """
-        async with self._one_at_a_time:
-            connection, barrier = await self._pin(key)
-            if not wait_ms or not barrier.command:
-                return (await self._send(connection, [command]))[0]
-            marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
-            replies = await self._send(connection, [command, *marks, pack(*barrier.words(wait_ms))])
-            for reply in replies[1:]:
-                if isinstance(reply, Exception):
-                    raise reply
-            if not isinstance(replies[0], Exception) and not barrier.kept(replies[-1]):
-                raise NotDurableYet(f"{barrier.command} answered {replies[-1]}")
-            return replies[0]
+        try:
+            async with self._one_at_a_time:
+                connection, barrier = await self._pin(key)
+                if not wait_ms or not barrier.command:
+                    return (await self._send(connection, [command]))[0]
+                marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
+                replies = await self._send(connection, [command, *marks, pack(*barrier.words(wait_ms))])
+        except RuntimeError as error:
+            raise as_lost(error) from None
+        for reply in replies[1:]:
+            if isinstance(reply, Exception):
+                raise reply
+        if not isinstance(replies[0], Exception) and not barrier.kept(replies[-1]):
+            raise NotDurableYet(f"{barrier.command} answered {replies[-1]}")
+        return replies[0]
 
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
         # One deadline for all of it. With its own, the client sends from another task, after all that the last answers have woken.
@@ -245,8 +248,6 @@ class ServerConnections:
                         replies.append(refusal)
         except TimeoutError:  # the client has closed the connection
             raise TimedOut(f"no answer within {timeout_s:g} s") from None
-        except RuntimeError as error:
-            raise as_lost(error) from None
         finally:
             connection.socket_timeout = timeout_s
         return replies
@@ -279,7 +280,7 @@ class ServerConnections:
             elif remedy is Repair.LOAD_SCRIPTS:
                 for script in scripts:
                     await self.client.script_load(script)
-        except (RedisError, RedisClusterException, OSError):
+        except (RedisError, RedisClusterException, OSError, RuntimeError):  # see `as_lost`
             self._check_anew()
 
     async def drop(self) -> None:
