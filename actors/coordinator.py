@@ -182,7 +182,7 @@ class CoordinatorActor(ControlledActor):
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
         self.executor = RemoteExecutor(self._pool_of, self.judges)
         self.scheduler: Scheduler[LiveRun] = Scheduler(time.time, seal, self.executor)
-        self.executor.on_answer = self.scheduler.answered
+        self.executor.on_answer = self.scheduler.feed
         logs = RunLogs(self.store, seal)
         self.appends = AppendQueue(self.scheduler, logs, spec.limits.batch_runs_max, self._spawn)
         self.pending_runs = PendingRuns(self.scheduler, self.programs, logs, self.subscriptions, self.owner.id, spec.runs_max, self.timings)
@@ -396,9 +396,11 @@ class CoordinatorActor(ControlledActor):
 
     def _replied(self, replies: Sequence[Reply]) -> None:
         self.executor.replied(replies)
+        self.scheduler.advance()
 
     def _lost(self, requests: Sequence[StepRequest | VerdictRequest]) -> None:
         self.executor.lost(requests)
+        self.scheduler.advance()
 
     def _host(self, program: LoadedProgram) -> None:
         """Give a program its breakers."""

@@ -43,7 +43,7 @@ class Request(Job):
     __slots__ = ("ask", "definition", "outbox")
 
     def __init__(self, outbox: ClientQueue[Request], ask: Any, definition: Any) -> None:
-        super().__init__()
+        Job.__init__(self)
         self.outbox = outbox
         self.ask = ask
         self.definition = definition
@@ -124,8 +124,9 @@ class LongPollActor(ControlledActor):
         self.at_work()
         outbox = self._exchange.of(client)
         is_old = outbox.is_old(session, sent_at, good_for_s)
+        accepts = self._accepts()
         for ask in asks:
-            if is_old:
+            if is_old or not (accepts or ask.ticket in outbox.open):
                 outbox.put(Returning(ask.ticket))
             else:
                 self._admit(outbox, ask)
@@ -134,11 +135,15 @@ class LongPollActor(ControlledActor):
             return encode([SessionChanged(outbox.session), *outbox.ready()])
         return encode(await self._exchange.take(outbox))
 
+    def _accepts(self) -> bool:
+        """Whether this process takes new requests."""
+        return not self._draining
+
     def _admit(self, outbox: ClientQueue[Request], ask: Any) -> None:
         ticket = ask.ticket
         if ticket in outbox.open:  # sent twice
             return
-        if self._draining or len(outbox.open) >= REQUESTS_MAX:
+        if len(outbox.open) >= REQUESTS_MAX:
             outbox.put(Returning(ticket))
             return
         definition = self._definition_of(ask)

@@ -45,7 +45,9 @@ class RemoteExecutor:
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """See `Executor`."""
-        self._pool(run, command).send(_work(run, command, self._ticket(run, command, 0)), alone=command.fresh_worker)
+        program, trace = run.program, "" if run.trace is None else run.trace.dispatched(command)
+        request = StepRequest(self._ticket(run, command, 0), program.identity, run.run_id, command, *_inputs(run, command.step), trace)
+        self._pool_of(program.groups[command.step % program.plan.width]).send(request, alone=command.fresh_worker)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -102,7 +104,8 @@ class RemoteExecutor:
             self.on_answer(run, VerdictReturned(command.call, fault), command.step)
 
     def _ask(self, run: LiveRun, command: Verify, losses: int) -> None:
-        self._judges.send(_judge(run, command, self._ticket(run, command, losses)))
+        ticket, trace = self._ticket(run, command, losses), "" if run.trace is None else run.trace.asked(command)
+        self._judges.send(VerdictRequest(ticket, run.program.identity, run.run_id, command, *_inputs(run, command.step), trace))
 
     def _ticket(self, run: LiveRun, command: RunStep | Verify, losses: int) -> int:
         ticket = self._last_ticket = self._last_ticket + 1
@@ -115,26 +118,10 @@ class RemoteExecutor:
         return self._pool_of(program.groups[command.step % program.plan.width]) if isinstance(command, RunStep) else self._judges
 
 
-def _work(run: LiveRun, command: RunStep, ticket: int) -> StepRequest:
-    trace = "" if run.trace is None else run.trace.dispatched(command)
-    return StepRequest(ticket, run.program.identity, run.run_id, command, _travelling(run.state.task), _parents(run, command.step), trace)
-
-
-def _judge(run: LiveRun, command: Verify, ticket: int) -> VerdictRequest:
-    trace = "" if run.trace is None else run.trace.asked(command)
-    return VerdictRequest(
-        ticket, run.program.identity, run.run_id, command, _travelling(run.state.task), _parents(run, command.step), trace
-    )
-
-
-def _travelling(task: TaskRecord) -> TaskRecord | None:
-    return task if len(task.inputs) <= _TASK_BYTES_MAX else None
-
-
-def _parents(run: LiveRun, step: int) -> tuple[tuple[int, bytes | None], ...]:
-    parents = run.program.plan.parents(step)
-    if not parents:
-        return ()
-    near = run.outputs.at_hand(parents)
-    found = [(parent, near.get(parent)) for parent in parents]
-    return tuple([(parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None) for parent, data in found])
+def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...]]:
+    """The task and the outputs of a step's parents, as far as they travel with a request."""
+    task, parents = run.state.task, []
+    for parent in run.program.plan.parents(step):
+        data = run.outputs.kept(parent)
+        parents.append((parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None))
+    return task if len(task.inputs) <= _TASK_BYTES_MAX else None, tuple(parents)

@@ -20,7 +20,6 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Answered, Reply, Returning, StepRequest, StepWaits, decode, encode
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
-from agentraft_ray.actors.rpc.server import ClientQueue
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
@@ -113,6 +112,7 @@ class CoordinatorRecorder:
 
 _log = logging.getLogger("agentraft_ray")
 _PAUSE_S, _PAUSE_S_MAX = 0.05, 1.0
+_REQUESTS = list[StepRequest]
 _ASK_S = 60.0
 _SECRET_NAME = re.compile(r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$", re.IGNORECASE)
 _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
@@ -178,13 +178,14 @@ class WorkerActor(LongPollActor):
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
         """Accept a batch of `StepRequest`; returns the finished replies as soon as there are any, after `hold_s` at the latest."""
-        return await self._exchanged(client, decode(batch, list[StepRequest]), sent_at, good_for_s, session)
+        return await self._exchanged(client, decode(batch, _REQUESTS), sent_at, good_for_s, session)
 
     # --- one step ------------------------------------------------------------------------------------------------------------
 
     def begin(self, request: Request) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         """Accept a step; the result runs it, and the steps that speculate on its output."""
-        return self._in_span(semantics.EXECUTE, request, self._begun(request), _flaw)
+        work = self._begun(request)
+        return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
 
     def _begun(self, request: Request) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         work: StepRequest = request.ask
@@ -266,11 +267,8 @@ class WorkerActor(LongPollActor):
                 watch.cancel()
                 self._is_doomed = False
 
-    def _admit(self, outbox: ClientQueue[Request], ask: Any) -> None:
-        if self._is_doomed:
-            outbox.put(Returning(ask.ticket))
-        else:
-            super()._admit(outbox, ask)
+    def _accepts(self) -> bool:
+        return not self._is_doomed and super()._accepts()
 
     def waits(self, request: Request) -> None:
         """The clock of an async step rings from here on; most are done before they would need one."""

@@ -95,6 +95,8 @@ class Cost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def __add__(self, other: Cost) -> Cost:
         if other is FREE:
             return self
+        if self is FREE:
+            return other
         tokens, seconds = self.tokens + other.tokens, self.seconds + other.seconds
         if self.usd is None or other.usd is None:
             return Cost(tokens, None, seconds, self.usd_at_least + other.usd_at_least)

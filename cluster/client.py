@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+import uvloop
+
 from agentraft_ray.actors.coordinator import ShardSettings
 from agentraft_ray.actors.remote_store import ClusterStore
 from agentraft_ray.actors.rpc import names
@@ -38,7 +40,7 @@ class ClusterClient:
     def __init__(self, shard: ShardSettings) -> None:
         self.name = shard.deployment
         self.shards = shard.shards
-        self.background = EventLoopThread(f"agentraft {self.name}", CLOSED)
+        self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # nor being closed
         self._shard = shard
         self._client = secrets.token_hex(8)

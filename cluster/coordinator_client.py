@@ -235,9 +235,12 @@ class CoordinatorClient:
     async def _listen(self) -> None:
         while True:
             try:
-                while self._following:
+                has_heard = False
+                while self._following or has_heard:  # one more poll after the last run: the next one often follows at once
                     reply = await self._patiently(lambda: self._peer.call("collect", self._client, self._session, self._seen))
-                    self._hear(decode(reply, NotificationPage))
+                    page: NotificationPage = decode(reply, NotificationPage)
+                    has_heard = bool(self._following and page.notifications)
+                    self._hear(page)
             except AgentRaftError as error:
                 for following in self._everyone():
                     self._fail(following, error)
@@ -352,7 +355,6 @@ class Follower:
         self.run_id = submission.run_id
         self._started = time.perf_counter()
         self._began_at = time.time()
-        self._told: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
         self._is_attached = False
         self._last = _NOTHING  # (position, n) of the last event that derives from the log
         loop = asyncio.get_running_loop()
@@ -361,6 +363,7 @@ class Follower:
         if until_waiting:
             self.following.on_waiting = self._waits
         if sink is not None:
+            self._told: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
             self.following.on_told = self._told.put_nowait
             self.following.on_attached = self._told.put_nowait
 

@@ -123,7 +123,11 @@ class Window:
             self.in_a_row = 0
             self.runs_in_a_row.clear()
         if len(self.outcomes) > policy.window:
-            self._forget_oldest()
+            oldest, has_failed = self.outcomes.popleft()
+            if has_failed:
+                self.failures_by_run[oldest] -= 1
+                if not self.failures_by_run[oldest]:
+                    del self.failures_by_run[oldest]
 
     def is_cascade(self, policy: BreakerPolicy) -> bool:
         if self.in_a_row >= policy.failure_threshold and len(self.runs_in_a_row) >= policy.runs_min:
@@ -132,13 +136,6 @@ class Window:
         if samples < policy.samples_min or len(self.failures_by_run) < policy.runs_min:
             return False
         return self.failures_by_run.total() >= policy.failure_share * samples
-
-    def _forget_oldest(self) -> None:
-        run_id, failed = self.outcomes.popleft()
-        if failed:
-            self.failures_by_run[run_id] -= 1
-            if not self.failures_by_run[run_id]:
-                del self.failures_by_run[run_id]
 
 
 _SNAPSHOT_VERSION = 2
@@ -213,7 +210,8 @@ class ScopedBreakers:
             if now_s < retry_at_s:
                 return Denied(scope, retry_at_s)
             return self._acquire_probe(found, scope, attempt_id, owner, now_s)
-        self._drop_expired(found, now_s)
+        if found.granted:
+            self._drop_expired(found, now_s)
         known = found.granted.pop(attempt_id, None)
         if known is not None and known[0].owner == owner:
             found.granted[attempt_id] = known
@@ -333,8 +331,13 @@ class ScopedBreakers:
         self._permits = max(self._permits, earlier._permits)
 
     def _count(self, found: _Scope, scope: str, attempt_id: str, run_id: str, failed: bool, now_s: float) -> BreakerState | None:
-        if not self._is_new((scope, found.generation, attempt_id)):
+        key = scope, found.generation, attempt_id
+        if key in self._counted:
             return None
+        self._counted.add(key)
+        self._counted_in_order.append(key)
+        if len(self._counted_in_order) > self.policy.counted_max:
+            self._counted.discard(self._counted_in_order.popleft())
         found.window.add(run_id, failed, self.policy)
         if not failed or not found.window.is_cascade(self.policy):
             return None
@@ -365,15 +368,6 @@ class ScopedBreakers:
     def _trip(self, scope: str, now_s: float) -> BreakerState:
         self._scopes[scope] = _Scope(self._next_generation(), tripped_at_s=now_s)
         return BreakerState.OPEN
-
-    def _is_new(self, key: _Counted) -> bool:
-        if key in self._counted:
-            return False
-        self._counted.add(key)
-        self._counted_in_order.append(key)
-        if len(self._counted_in_order) > self.policy.counted_max:
-            self._counted.discard(self._counted_in_order.popleft())
-        return True
 
     def _open_scope(self, scope: str) -> _Scope:
         self._make_room()

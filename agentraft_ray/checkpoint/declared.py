@@ -94,7 +94,7 @@ class OutputType:
 
         Raises OutputNotEncodable for what cannot be written, and for a vote that does not fit.
         """
-        if self.annotation is not Any:
+        if self.annotation is not Any and not (type(value) is self.annotation and self.annotation in _PLAIN):
             try:
                 value = self._fitting.fit(value, self.annotation)
             except Misfit as misfit:

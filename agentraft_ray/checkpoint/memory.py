@@ -31,6 +31,8 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["InMemoryCheckpointStore", "LogTable", "RunRow", "inbox_full"]
 
+_APPENDED = AnswerKind.APPENDED
+
 
 @dataclass(slots=True)
 class RunRow:
@@ -102,12 +104,12 @@ class LogTable:
         if row is None:
             return self._answer_without_log(entry)
         if self.is_duplicate(row, entry):
-            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
         refusal = self.refusal(row, entry)
         if refusal is not None:
             return Answer(refusal, row.token, len(row.records), row.head)
         self._write(row, entry)
-        return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
+        return Answer(_APPENDED, row.token, len(row.records), row.head)
 
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
         """Whether this very append is in the log already; one of an earlier owner does not matter, since that owner is fenced."""
@@ -128,8 +130,7 @@ class LogTable:
             return AnswerKind.LEASED
         if len(row.records) != entry.index or row.head != entry.head:
             return AnswerKind.MOVED
-        brought = {name for name, _ in entry.blobs}
-        if any(name not in row.blobs and name not in brought for name in entry.needs_blobs):
+        if entry.needs_blobs and set(entry.needs_blobs).difference(row.blobs, dict(entry.blobs)):
             return AnswerKind.NO_BLOB
         return None
 
@@ -168,7 +169,7 @@ class LogTable:
         if stone is None:
             return Answer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
         if stone.token == entry.token and stone.last_append == entry.append_id:
-            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if stone.token == expected else AnswerKind.FENCED
         return Answer(kind, stone.token, 0, stone.head)
@@ -360,7 +361,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         if type(self).append is not InMemoryCheckpointStore.append or type(self).append_many is not RunStore.append_many:
             return None
         with self._turn:
-            return [self.table.append(entry) for entry in entries]
+            return list(map(self.table.append, entries))
 
     async def meta(self, run_id: str) -> RunMeta | None:
         """See `RunStore.meta`."""

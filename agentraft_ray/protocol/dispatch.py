@@ -64,7 +64,7 @@ def open_attempt(run: Run, step: int) -> None:
     proposal = state.proposed.get(step)
     if step in state.accusations:
         verification.recheck(run, attempt)
-    elif state.exhausted(step):
+    elif step in state.histories and state.exhausted(step):
         _fail_exhausted(run, step)
     elif proposal is not None:
         verification.resume(run, attempt, proposal)
@@ -73,7 +73,7 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
     elif state.questions.get(step):
         _await_answers(run, attempt)
-    elif not _backs_off(run, attempt, history):
+    elif step not in state.histories or not _backs_off(run, attempt, history):
         ask_permit(run, attempt)
 
 
@@ -170,7 +170,8 @@ def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
     """Send the attempt to a worker: one call, or as many samples as the vote still needs."""
-    run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
+    if run.listening:
+        run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
     if attempt.speculation:
         _send_with_speculation(run, attempt)
@@ -197,7 +198,7 @@ def _draw(run: Run, attempt: Attempt, count: int) -> None:
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
-    short = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    short = run.policies.budget and budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
     if short is not None:
         budget.fail(run, attempt.step, *short)
         return

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from agentraft_ray.protocol import dispatch, transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
-from agentraft_ray.protocol.messages import AnyEvent, Call, CommandReceived, Ready, ReleasePermit
+from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
 from agentraft_ray.protocol.run import Run, Seal, plain
 from agentraft_ray.protocol.state import RunState
@@ -76,8 +76,10 @@ class RunMachine(Run):
                 self._take_late(event)
             else:
                 rule(self, attempt, event)
+                if attempt.calls and not self._records and self.late is FREE and self.state.parked is None:
+                    return  # the attempt is still at work, and nothing else has changed
         elif type(event) is CommandReceived:
-            transitions.take_command(self, event)
+            self._take_command(event)
         else:
             self._tick()
         if len(self.attempts) != len(self.state.ready):
@@ -109,6 +111,13 @@ class RunMachine(Run):
         commands, self._commands = tuple(self._commands), []
         return Ready(self.token, self._index, self._head, (), (), self._head, (), (), (), *self._standing(), commands)
 
+    def take_commands(self) -> list[AnyCommand] | None:
+        """The commands of the next `Ready`, at less cost, if that has no records; else None."""
+        if self._records or self._full:
+            return None
+        commands, self._commands = self._commands, []
+        return commands
+
     def _standing(self) -> tuple[str, str]:
         """The run's status and outcome, as the store lists them."""
         state = self.state
@@ -118,6 +127,7 @@ class RunMachine(Run):
 
     def _take_next(self) -> Ready:
         state = self.state
+        status, outcome = self._standing()
         ready = Ready(
             self.token,
             self._index,
@@ -128,7 +138,8 @@ class RunMachine(Run):
             self._blobs,
             self._needs,
             self._taken,
-            *self._standing(),
+            status,
+            outcome,
             tuple(self._commands),
         )
         self._index, self._head = state.index, state.head
@@ -190,6 +201,13 @@ class RunMachine(Run):
             if attempt.due is not None and attempt.due <= self.now and self.attempts.get(attempt.step) is attempt:
                 transitions.time_out(self, attempt)
                 self._open_attempts()
+
+    def _take_command(self, command: CommandReceived) -> None:
+        """A run that was parked instead of started (rewound, poisoned) stays so: an answer to its question does not resume it."""
+        waits = None if self._is_started else self.state.parked
+        transitions.take_command(self, command)
+        if waits is not None and self.state.parked is None and self.state.finished is None:
+            self.persist(RunParked.on(waits, self.now))
 
     def _take_late(self, event: AnyEvent) -> None:
         self.late = self.late + getattr(event, "cost", FREE)

@@ -201,14 +201,12 @@ class RunState:
         known = self._made_from.get(step)
         if known is None:
             plan = self.plan
-            parents = plan.parents(step)
-            positions = tuple([self._positions[parent] for parent in parents])
-            framed = bytearray(self._task_frame)  # digest_of_parts(task digest, *digests of the parents' outputs), in less time
-            for parent in parents:
-                framed += DIGEST_FRAME
-                framed += self._digests[32 * parent : 32 * parent + 32]
-            inputs = digest(framed)
-            known = positions, inputs, plan.goal(step), plan.judged_by(step)
+            positions = []
+            framed: list[bytes | bytearray] = [self._task_frame]  # digest_of_parts(task, *outputs of the parents), in less time
+            for parent in plan.parents(step):
+                positions.append(self._positions[parent])
+                framed.append(self._digests[32 * parent : 32 * parent + 32])
+            known = tuple(positions), digest(DIGEST_FRAME.join(framed)), plan.goal(step), plan.judged_by(step)
             if step in self.ready:
                 self._made_from[step] = known
         return known
@@ -366,7 +364,7 @@ class RunState:
         self._made_from.pop(step, None)
         status = self._status
         for child in self.plan.children(step):
-            if not status[child] and all(map(status.__getitem__, self.plan.parents(child))):
+            if not status[child] and (self.plan.is_chain or all(map(status.__getitem__, self.plan.parents(child)))):
                 self.ready.add(child)
         self._progress(record.at)
 

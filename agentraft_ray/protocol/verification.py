@@ -26,6 +26,7 @@ __all__ = ["HUMAN", "commit", "judge", "judge_again", "judged", "recheck", "rech
 
 _MEMORY = "memory"  # the verifier of what is rejected unseen
 _DETAIL_CHARS_MAX = 500
+_PASS = VerdictKind.PASS  # in 3.11 a look-up in an Enum's class is slow
 # Runs that wait for the same verifier do not all come back in one moment.
 _SPREAD_SHARE = 0.1
 _SPREAD_S_MAX = 10.0
@@ -37,12 +38,13 @@ HUMAN = "human:"
 def judge(run: Run, attempt: Attempt) -> None:
     """Ask for a verdict; about an output that was rejected before, another mechanism than the one that rejected it."""
     assert attempt.payload is not None
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest)
-    if len(before) > 1 or (before and before[0].certificate.verifier.startswith(HUMAN)):
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest) if run.state.histories else ()
+    if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
         _settle_repeat(run, attempt)
         return
     attempt.opinion = before[0].certificate.verifier if before else ""
-    run.announce("step_verifying", attempt.step, attempt.number)
+    if run.listening:
+        run.announce("step_verifying", attempt.step, attempt.number)
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = JUDGING, run.now + timeout_s
     run.command(
@@ -54,7 +56,7 @@ def judge(run: Run, attempt: Attempt) -> None:
             -1,
             attempt.opinion,
             timeout_s,
-            budget.allowance(run, attempt),
+            run.policies.budget and budget.allowance(run, attempt),
             speculation.outputs(attempt) if attempt.speculation and not attempt.opinion else (),
         )
     )
@@ -100,9 +102,10 @@ def _take_verdict(run: Run, attempt: Attempt, verdict: Verdict) -> None:
     if result is None:  # no other mechanism for the repeated output
         _settle_repeat(run, attempt)
         return
-    attempt.cost = attempt.cost + verdict.cost
+    if verdict.seconds or result.cost is not FREE:
+        attempt.cost = attempt.cost + verdict.cost
     match result.kind:
-        case VerdictKind.PASS:
+        case kind if kind is _PASS:
             certificate = _certify_attempt(run, attempt, result)
             if certificate.needs_approval(attempt.spec):
                 _propose(run, attempt, certificate)
@@ -160,12 +163,10 @@ def _certify(run: Run, step: int, output: bytes, result: VerificationResult, *, 
         result.cached,
         None if result.cost is FREE or result.cost == FREE else result.cost,
         result.approval,
-        Remarks(result.hint or "", result.reasoning, result.evidence) if remarks and _says_more(result) else None,
+        Remarks(result.hint or "", result.reasoning, result.evidence)
+        if remarks and (result.reasoning or result.hint or result.evidence)
+        else None,
     )
-
-
-def _says_more(result: VerificationResult) -> bool:
-    return bool(result.reasoning or result.hint or result.evidence)
 
 
 def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, *, remarks: bool = True) -> Certificate:

@@ -8,16 +8,16 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray.checkpoint.base import Answer, AppendEntry, RunStore
+from agentraft_ray.checkpoint.base import Answer, RunStore
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CallStands, Ready
-from agentraft_ray.protocol.records import Record, RunFinished, RunParked, StepCommitted, Wait, in_words
+from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import Program
-from agentraft_ray.runtime.logs import Acknowledged, append_entry
+from agentraft_ray.runtime.logs import Acknowledged
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.results import Commits
 from agentraft_ray.telemetry.tracing import RunTrace
@@ -38,6 +38,7 @@ class ActiveRun:
     __slots__ = (
         "acknowledged",
         "calls",
+        "commits",
         "is_draining",
         "is_gone",
         "machine",
@@ -64,6 +65,7 @@ class ActiveRun:
         self.machine = RunMachine(state, seal=seal.seal, listening=listening)
         compiled = program.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, seal, compiled.limits.cached_outputs_bytes_max)
+        self.commits: Commits | None = None  # for hosts that make its result
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
         self.recording: dict[int, asyncio.Future[CallStands | None]] | None = None
@@ -78,11 +80,6 @@ class ActiveRun:
             program.counter.began()
         self.is_draining = False
         self.is_gone = False
-
-    def entry(self, seal: Cipher) -> AppendEntry:
-        """The append that `ready` asks for."""
-        assert self.ready is not None
-        return append_entry(self.run_id, self.ready, seal)
 
     def appended(self, answer: Answer) -> tuple[tuple[Any, ...], int]:
         """The append is stored. The commands that may now be carried out, and how many steps it committed."""
@@ -103,7 +100,8 @@ class ActiveRun:
                     self.outputs.keep(record.certificate.step, position, data)
             elif type(record) is RunFinished or type(record) is RunParked:
                 _log_end(self.run_id, record)
-            self.note(record)
+            if self.commits is not None:
+                self.commits.note(record)
             position += 1
         if self.trace is not None:
             self.trace.stands(ready.decided)
@@ -121,9 +119,6 @@ class ActiveRun:
         for done in (self.recording or {}).values():
             if not done.done():
                 done.set_result(None)
-
-    def note(self, record: Record) -> None:
-        """A record is in the log now; for hosts that keep more of a run."""
 
 
 def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
@@ -144,7 +139,7 @@ class LocalRun(ActiveRun):
     run was last seen. `stopping` = the tasks of cancelled work, which may still clean up.
     """
 
-    __slots__ = ("_caller", "commits", "context", "ended", "error", "lapses", "stopping", "tell")
+    __slots__ = ("_caller", "context", "ended", "error", "lapses", "stopping", "tell")
 
     def __init__(
         self,
@@ -172,10 +167,6 @@ class LocalRun(ActiveRun):
     def is_cancelled(self) -> bool:
         """Whether its caller was cancelled: then its steps are as well."""
         return self._caller is not None and self._caller.cancelling() > 0
-
-    def note(self, record: Record) -> None:
-        """See `ActiveRun.note`."""
-        self.commits.note(record)
 
     def end(self, error: Exception | None = None) -> None:
         """It has ended here."""

@@ -62,6 +62,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _FOLLOWED_MAX = 10_000  # runs that a mirror remembers; a forgotten one is copied again
 _NEW_RECORDS = 2  # of a run without progress: its admission and its first claim
+_TOGETHER_MAX = 32
 _SOON_S = 1.0  # while one attempt tries whether the trouble is over, the others ask again after this
 
 
@@ -76,20 +77,17 @@ class LocalBreakers:
     def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied:
         """A permit for an attempt, or when to ask again."""
         with self._turn:
-            return self._acquire(command, run_id, now)
-
-    def _acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied:
-        if self._plain is not None and not command.scope.startswith(SCOPE):  # it counts what steps do, not what they wait for
-            try:
-                self._plain.check()
-            except CircuitBreakerOpen as refused:
-                return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
-        answer = self._scoped.acquire(command.scope, command.attempt_id, command.call.token.owner, run_id, now)
-        if isinstance(answer, Permit):
-            return PermitGranted(command.call, answer, answer.probe)
-        if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:  # the current probe may close it at any moment
-            return PermitDenied(command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True)
-        return PermitDenied(command.call, answer.scope, answer.retry_at_s)
+            if self._plain is not None and not command.scope.startswith(SCOPE):  # it counts what steps do, not what they wait for
+                try:
+                    self._plain.check()
+                except CircuitBreakerOpen as refused:
+                    return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
+            answer = self._scoped.acquire(command.scope, command.attempt_id, command.call.token.owner, run_id, now)
+            if isinstance(answer, Permit):
+                return PermitGranted(command.call, answer, answer.probe)
+            if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:  # the current probe may close it at any moment
+                return PermitDenied(command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True)
+            return PermitDenied(command.call, answer.scope, answer.retry_at_s)
 
     def standings(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
         """See `ScopedBreakers.standings`."""
@@ -225,6 +223,7 @@ class LocalEngine:
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
+        self._fed = 0  # answers since the runs last advanced
 
     async def drive(self, run: LocalRun, commands: Sequence[Command] = ()) -> None:
         """Continue a run that was claimed until it has finished or waits; `commands` wait in its inbox.
@@ -299,7 +298,17 @@ class LocalEngine:
     # --- what comes in -------------------------------------------------------------------------------------------------------
 
     def _answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
-        self._appends.after(self.scheduler.answered, run, event, step)
+        """Runs advance together where other steps are about to start: after some of these, or when one of them waits."""
+        self.scheduler.feed(run, event, step)
+        self._fed += 1
+        if self._fed >= _TOGETHER_MAX or not self._executor.pool.queued:
+            self._advance()
+        elif self._fed == 1:
+            asyncio.get_running_loop().call_soon(self._advance)
+
+    def _advance(self) -> None:
+        self._fed = 0
+        self._appends.after(self.scheduler.advance)
 
     def _record(self, run: LocalRun, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
         self._appends.after(self.scheduler.record, run, event, done)

@@ -36,12 +36,12 @@ class _Threads(concurrent.futures.ThreadPoolExecutor):
 class EventLoopThread:
     """Runs coroutines in its thread. `run` blocks the caller, `wait` awaits in the caller's own loop.
 
-    `stopped` = what is said to those who come after `stop`.
+    `stopped` = what is said to those who come after `stop`. `loop` = a new one to run, if not of asyncio's own kind.
     """
 
-    def __init__(self, name: str, stopped: str = "this event loop was stopped") -> None:
+    def __init__(self, name: str, stopped: str = "this event loop was stopped", loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._stopped = stopped
-        self._loop = asyncio.new_event_loop()
+        self._loop = loop or asyncio.new_event_loop()
         self._loop.set_default_executor(_Threads())
         self._is_stopped = False
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import chain
@@ -46,23 +45,6 @@ from agentraft_ray.taxonomy import FREE, Cost, FailureCause, VerificationResult
 __all__ = ["Executor", "LocalExecutor", "SpeculativeSteps", "StepRunner", "executions_of"]
 
 
-class RequestedSteps(Protocol):
-    """A worker's request: the first attempt, and how many of the steps after it may speculate."""
-
-    @property
-    def step(self) -> int: ...
-    @property
-    def lineage(self) -> int: ...
-    @property
-    def attempt(self) -> int: ...
-    @property
-    def hint(self) -> str | None: ...
-    @property
-    def ahead(self) -> int | None: ...
-    @property
-    def keys_of(self) -> str: ...
-
-
 class SpeculativeSteps:
     """A step with its speculative successors, and their bill. `call` is its id at the host; it is in the event."""
 
@@ -72,7 +54,7 @@ class SpeculativeSteps:
     def __init__(
         self,
         call: Any,
-        asked: RequestedSteps,
+        asked: RunStep,
         run_id: str,
         task: TaskRecord,
         outputs: CommittedOutputs,
@@ -198,17 +180,6 @@ def executions_of(plan: Plan, step: int, event: StepReturned | SpeculationReturn
     return [(one, made.cost.seconds) for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False)]
 
 
-class AskedStep(RequestedSteps, Protocol):
-    """One attempt at a step, as a machine asks for it."""
-
-    @property
-    def sample(self) -> int: ...
-    @property
-    def timeout_s(self) -> float | None: ...
-    @property
-    def recorded(self) -> tuple[tuple[bytes, int], ...]: ...
-
-
 class StepRunner:
     """Runs steps on this event loop and in `threads`; outputs may have `bytes_max`."""
 
@@ -219,7 +190,7 @@ class StepRunner:
     def prepare(
         self,
         call: Any,
-        asked: AskedStep,
+        asked: RunStep,
         compiled: CompiledPipeline,
         run_id: str,
         task: TaskRecord,
@@ -238,22 +209,14 @@ class StepRunner:
             asked.attempt,
             asked.hint,
             run_id,
-            outputs.plan.name(step),
+            compiled.plan.name(step),
             asked.lineage,
             asked.sample,
-            keys_of=asked.keys_of,
+            FREE,
+            asked.keys_of,
         )
         wanted = compiled.pipeline.step_at(step)
-        return RunningStep(
-            call,
-            wanted.fn,
-            context,
-            asked.timeout_s,
-            pure=wanted.pure,
-            votes=wanted.samples is not None,
-            recorder=recorder,
-            recorded=asked.recorded,
-        )
+        return RunningStep(call, wanted.fn, context, asked.timeout_s, wanted.pure, wanted.samples is not None, recorder, asked.recorded)
 
     def run(
         self, running: RunningStep | SpeculativeSteps, compiled: CompiledPipeline, step: int, ends: Callable[[RunningStep], None]
@@ -285,19 +248,20 @@ class Executor(Protocol):
 class _Call(Job):
     """A step or a verdict in progress here."""
 
-    __slots__ = ("answer", "command", "run")
+    __slots__ = ("command", "executor", "run")
 
-    def __init__(
-        self, run: LocalRun, command: RunStep | Verify, context: contextvars.Context, answer: Callable[[_Call, Any], None]
-    ) -> None:
-        super().__init__(context)
+    def __init__(self, run: LocalRun, command: RunStep | Verify, executor: LocalExecutor) -> None:
+        Job.__init__(self, run.context)
         self.run = run
         self.command = command
-        self.answer = answer
+        self.executor = executor
 
-    def answered(self, answer: Any) -> None:
+    def answered(self, answer: AnyEvent | BaseException) -> None:
         self.run.calls.pop(self.command.call.number, None)
-        self.answer(self, answer)
+        if not isinstance(answer, BaseException):
+            self.executor.on_answer(self.run, answer, self.command.step)
+        elif isinstance(answer, Exception):
+            self.executor.on_broken(self.run, answer)
 
 
 class LocalRecorder:
@@ -347,21 +311,21 @@ class LocalExecutor:
         self._runner = runner
         self._owner = owner
         self._logs = logs
-        self._on_answer = answered
-        self._on_broken = broken
+        self.on_answer = answered
+        self.on_broken = broken
         self._record = record
         self._children = children
-        self._pool = TaskPool(self)
+        self.pool = TaskPool(self)
 
     # --- the port ------------------------------------------------------------------------------------------------------------
 
-    def run_step(self, run: LocalRun, command: RunStep) -> None:
+    def run_step(self, run: LocalRun, command: RunStep | Verify) -> None:
         """See `Executor`."""
-        self._add(run, command)
+        call = run.calls[command.call.number] = _Call(run, command, self)
+        self.pool.add(call)
+        self.pool.go()
 
-    def verify(self, run: LocalRun, command: Verify) -> None:
-        """See `Executor`."""
-        self._add(run, command)
+    verify = run_step
 
     def cancel(self, run: LocalRun, number: int) -> AnyEvent | None:
         """See `Executor`."""
@@ -395,7 +359,7 @@ class LocalExecutor:
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
         """See `task_pool.Host`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
         if call.is_settled:
-            self._on_answer(call.run, done, call.command.step)
+            self.on_answer(call.run, done, call.command.step)
         return done
 
     def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
@@ -414,19 +378,8 @@ class LocalExecutor:
         step = call.run.program.plan.name(call.command.step)
         return f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} of run {call.run.run_id}"
 
-    def _add(self, run: LocalRun, command: RunStep | Verify) -> None:
-        call = run.calls[command.call.number] = _Call(run, command, run.context, self._answer)
-        self._pool.add(call)
-        self._pool.go()
-
-    def _answer(self, call: _Call, answer: AnyEvent | BaseException) -> None:
-        if isinstance(answer, Exception):
-            self._on_broken(call.run, answer)
-        elif not isinstance(answer, BaseException):
-            self._on_answer(call.run, answer, call.command.step)
-
     def _stop(self, call: _Call) -> None:
-        task = self._pool.stop(call)
+        task = self.pool.stop(call)
         if task is not None:
             call.run.stopping.append(task)
 

@@ -140,14 +140,19 @@ class RunOutputs:
 
     # --- the same for the event loop, which nothing may block ----------------------------------------------------------------
 
+    def kept(self, step: int) -> bytes | None:
+        """The encoded output of a committed step, if memory holds it."""
+        kept = self._cache.get(step)
+        return kept[1] if kept is not None and kept[0] == self.state.position(step) else None
+
     def at_hand(self, steps: Iterable[int]) -> dict[int, bytes]:
         """The encoded outputs of committed steps, if memory holds all of them; else nothing."""
         found = {}
         for step in steps:
-            kept = self._cache.get(step)
-            if kept is None or kept[0] != self.state.position(step):
+            data = self.kept(step)
+            if data is None:
                 return {}
-            found[step] = kept[1]
+            found[step] = data
         return found
 
     async def fetch(self, steps: Iterable[int]) -> dict[int, bytes]:
@@ -231,17 +236,16 @@ class AncestorOutputs(dict[str, Any]):
 
     def __new__(cls, outputs: Any = (), *place: Any) -> Any:
         """Who makes another dict like this one, as `dataclasses.asdict` does of pairs, gets a plain one."""
-        return super().__new__(cls) if place else dict(outputs)
+        return dict.__new__(cls) if place else dict(outputs)
 
     def __init__(self, outputs: CommittedOutputs, step: int, near: Mapping[int, bytes]) -> None:
         """`near` = encoded outputs in memory, by step."""
-        super().__init__()
         self._outputs = outputs
         self._step = step
         self._near = near
         self._is_read = False
         if near or outputs.plan.parents(step):
-            super().__setitem__(_UNREAD, None)  # the json module takes a dict for empty by what is really in it
+            dict.__setitem__(self, _UNREAD, None)  # the json module takes a dict for empty by what is really in it
 
     def __getitem__(self, name: str) -> Any:
         if self._is_read or super().__contains__(name):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
@@ -45,7 +45,7 @@ from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.commands import cancel_children, command_event
 from agentraft_ray.runtime.executor import Executor
 from agentraft_ray.runtime.judging import follow, waits_long
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.logs import RunLogs, append_entry
 from agentraft_ray.runtime.outputs import History
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
@@ -54,53 +54,45 @@ from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
 __all__ = ["AppendQueue", "Scheduler"]
 
 
-def instant_verdicts(run: ActiveRun, command: Verify) -> list[VerificationResult]:
-    """The verdicts of rules that take no time, as far as they go; none where a verifier must be asked."""
-    assert command.output is not None
-    assert command.output.data is not None
-    near: dict[int, bytes] = {}
-    found: list[VerificationResult] = []
-    ahead = follow(run.program.plan, command.step, command.output.data, command.ahead, near) if command.ahead else ()
-    for step, data in ((command.step, command.output.data), *ahead):
-        verdict = _instant_verdict(run, step, 0 if found else command.attempt, data, near, command.timeout_s)
-        if verdict is None:
-            break
-        found.append(verdict)
-        if not verdict.passed:
-            break
-    return found
-
-
 def _instant_verdict(
     run: ActiveRun, step: int, attempt: int, data: bytes, near: dict[int, bytes], timeout_s: float
 ) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
     program = run.program
-    compiled = program.compiled
-    if callable(compiled.pipeline.step_at(step).needs_approval):  # a user's function, which is a verifier's to ask
+    compiled, place = program.compiled, step % program.plan.width
+    judged = compiled.pipeline.steps[step]
+    if callable(judged.needs_approval):  # a user's function, which is a verifier's to ask
         return None
-    verifier = compiled.verifier_of(step)
+    verifier = compiled.verifiers[place]
     try:
         try:
-            output = run.outputs.judged(step, data)
+            output = compiled.output_types[place].decode(data, is_new=True)
         except OutputMismatch as error:
             return program.checked(misfit_verdict(error))
-        request = VerifyInput(
-            run.task,
-            compiled.pipeline.steps[step],
-            output,
-            History(run.outputs, step, near),
-            attempt,
-            timeout_s,
-        )
-        verdict = None if is_long(output) else verifier.verify_now(request)
+        if len(data) > _SHORT_BYTES and is_long(output):
+            return None
+        verdict = verifier.verify_now(VerifyInput(run.task, judged, output, History(run.outputs, step, near), attempt, timeout_s))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else program.checked(verdict)
 
 
+def _instant_verdicts_ahead(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
+    """The same about the speculative outputs that were made from `data`, up to the first one that does not pass."""
+    near: dict[int, bytes] = {}
+    for step, output in follow(run.program.plan, command.step, data, command.ahead, near):
+        verdict = _instant_verdict(run, step, 0, output, near, command.timeout_s)
+        if verdict is None:
+            return
+        yield Verdict(verdict)
+        if not verdict.passed:
+            return
+
+
 R = TypeVar("R", bound=ActiveRun)
 
+_APPENDED = AnswerKind.APPENDED
+_SHORT_BYTES = 1_000  # no output of at most so many is long
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 
@@ -126,6 +118,8 @@ class Scheduler(Generic[R]):
         self.commits = 0  # of all runs, since this process started
         # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
         self._asked: dict[int, tuple[Call, R]] = {}
+        self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
+        self._verdicts: list[tuple[R, VerdictReturned, int]] = []  # of rules, for the next round of `advance`
         self._recorded = 0
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
@@ -143,7 +137,7 @@ class Scheduler(Generic[R]):
                 run.machine.start(now)
                 for command in commands:
                     self._command(run, command, now)
-            self._go(run, now)
+            self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
 
@@ -151,7 +145,7 @@ class Scheduler(Generic[R]):
         """Accept a run that this owner has claimed, and park it without starting any of its steps."""
         self.runs[run.run_id] = run
         run.machine.persist(record)
-        self._go(run, self.clock())
+        self._go(run)
 
     def take(self, run_id: str, commands: Iterable[Command]) -> None:
         """Commands from outside have come for a run."""
@@ -162,7 +156,7 @@ class Scheduler(Generic[R]):
         try:
             for command in commands:
                 self._command(run, command, now)
-            self._go(run, now)
+            self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
 
@@ -177,7 +171,7 @@ class Scheduler(Generic[R]):
         now = self.clock()
         try:
             self._drain(run, now)
-            self._go(run, now)
+            self._go(run)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
 
@@ -207,18 +201,27 @@ class Scheduler(Generic[R]):
     # --- what comes in -------------------------------------------------------------------------------------------------------
 
     def answered(self, run: R, event: AnyEvent, step: int) -> None:
-        """The executor has answered a call about `step`. Answers to cancelled calls count too: the machine books what they cost."""
+        """`feed` one answer, and `advance`."""
+        self.feed(run, event, step)
+        self.advance()
+
+    def feed(self, run: R, event: AnyEvent, step: int) -> None:
+        """The executor has answered a call about `step`; `advance` must follow. Answers to cancelled calls count too: the machine books
+        what they cost."""
         if run.is_gone:
             return
-        now = self.clock()
+        program = run.program
         try:
-            if type(event) is VerdictReturned:
-                self._verdict(run, step, event, now)
-            else:
-                run.machine.feed(_with_experience(run, step, event), now)
-            self._go(run, now)
+            if type(event) is StepReturned or type(event) is SpeculationReturned:
+                program.answered.add(step % program.plan.width)
+            elif type(event) is VerdictReturned:
+                event = _noted(run, step, event)
+            elif type(event) is StepRaised and event.outage is not None and step % program.plan.width in program.answered:
+                event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
+            run.machine.feed(event, self.clock())
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
+        self._due[run] = None
 
     def record(self, run: R, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
         """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
@@ -251,24 +254,23 @@ class Scheduler(Generic[R]):
         """The appends that wait, at most `runs_max` of them, as they go to the store."""
         taken, self.appends = self.appends[:runs_max], self.appends[runs_max:]
         seal = self.seal
-        return [(run, run.entry(seal)) for run in taken]
+        return [(run, append_entry(run.run_id, run.ready, seal)) for run in taken if run.ready is not None]
 
     def appended(self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
         """The store has answered; each run alone."""
-        now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
                 continue
-            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.APPENDED:
+            if not isinstance(answer, Answer) or answer.kind is not _APPENDED:
                 self.refused(run, answer)
                 continue
             try:
                 commands, commits = run.appended(answer)
                 self.commits += commits
-                self._act(run, commands, now)
-                self._go(run, now)
+                self._act(run, commands)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                 self._broke(run, error)
+        self.advance()
 
     def refused(self, run: R, answer: Answer | StoreError) -> None:
         """The store has not taken what the run is ready for."""
@@ -319,22 +321,34 @@ class Scheduler(Generic[R]):
             run.seen.add(command.id)
             run.machine.feed(command_event(run.run_id, command, self.seal), now)
 
-    def _go(self, run: R, now: float) -> None:
-        """Act on all that is ready, up to the next append; one is in flight at most."""
-        machine = run.machine
-        while run.ready is None:
-            ready = machine.take_ready()
-            if ready is None:
-                self._rest(run)
-                return
-            if ready.records:
-                run.ready = ready
-                if run.state.finished is not None and run.state.children:
-                    self.on_ending(run)
-                else:
-                    self.append(run)
-                return
-            self._act(run, ready.commands, now)
+    def _go(self, run: R) -> None:
+        self._due[run] = None
+        self.advance()
+
+    def advance(self) -> None:
+        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
+
+        All runs take each stage together: the interpreter is a fifth faster when it repeats the same code.
+        """
+        while self._due:
+            if self._verdicts:
+                verdicts, self._verdicts = self._verdicts, []
+                for run, event, step in verdicts:
+                    self.feed(run, event, step)
+            due, self._due = self._due, {}
+            for run in due:
+                if run.ready is not None or run.is_gone:
+                    continue
+                try:
+                    if commands := run.machine.take_commands():
+                        self._act(run, commands)
+                    elif commands is None:
+                        run.ready = run.machine.take_ready()
+                        (self.on_ending if run.state.finished is not None and run.state.children else self.append)(run)
+                    else:
+                        self._rest(run)
+                except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                    self._broke(run, error)
 
     def _rest(self, run: R) -> None:
         """There is nothing to do for a run now: others work for it, it waits, or it is over."""
@@ -370,11 +384,13 @@ class Scheduler(Generic[R]):
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
 
-    def _act(self, run: R, commands: Iterable[AnyCommand], now: float) -> None:
+    def _act(self, run: R, commands: Iterable[AnyCommand]) -> None:
         machine, breakers = run.machine, run.program.breakers
+        self._due[run] = None
         for command in commands:
             kind = type(command)
             if kind is AcquirePermit:
+                now = self.clock()
                 answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
                 if answer is not None:
                     machine.feed(answer, now)
@@ -384,7 +400,7 @@ class Scheduler(Generic[R]):
                 if machine.waits_for(command.call):  # type: ignore[union-attr]
                     self.executor.run_step(run, command)  # type: ignore[arg-type]
             elif kind is Verify:
-                self._verify(run, command, now)  # type: ignore[arg-type]
+                self._verify(run, command)  # type: ignore[arg-type]
             elif kind is ReleasePermit:
                 breakers.settle(command.permit, command.outcome)  # type: ignore[union-attr]
             elif kind is ShutScope:
@@ -394,51 +410,43 @@ class Scheduler(Generic[R]):
             elif kind is CallStands:
                 run.call_stands(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
-                self._cancel(run, command, now)  # type: ignore[arg-type]
+                self._cancel(run, command, self.clock())  # type: ignore[arg-type]
 
     def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
         event = self.executor.cancel(run, command.call.number)
         if event is not None:
             run.machine.feed(event, now)
 
-    def _verify(self, run: R, command: Verify, now: float) -> None:
+    def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
-        is_here = command.output is not None and command.output.data is not None  # a long output may be in the store only
-        verdicts = instant_verdicts(run, command) if is_here and not command.previous else []
-        if not verdicts:
+        data = None if command.output is None or command.previous else command.output.data  # a long output may be in the store only
+        if data is None or (verdict := _instant_verdict(run, command.step, command.attempt, data, {}, command.timeout_s)) is None:
             self.executor.verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)
-        ahead = tuple(map(Verdict, verdicts[1:])) if len(verdicts) > 1 else ()
-        event = VerdictReturned(command.call, verdicts[0], ahead=ahead)
-        self._verdict(run, command.step, event, now)
-
-    def _verdict(self, run: R, step: int, event: VerdictReturned, now: float) -> None:
-        if run.trace is not None:
-            run.trace.judged(event)
-        counter = run.program.counter
-        if counter is not None:
-            counter.judged(step, event.result)
-            for following, verdict in zip(run.program.plan.followers(step), event.ahead, strict=False):
-                counter.judged(following, verdict.result)
-        run.machine.feed(_with_experience(run, ~step, event), now)
+        ahead = tuple(_instant_verdicts_ahead(run, command, data)) if command.ahead and verdict.passed else ()
+        self._verdicts.append((run, VerdictReturned(command.call, verdict, 0.0, ahead), command.step))
 
 
-def _with_experience(run: ActiveRun, step: int, event: AnyEvent) -> AnyEvent:
-    """The event; for an unavailable service it says whether the step, or the verifier of ~`step`, has ever worked here."""
-    answered, width, kind = run.program.answered, run.program.plan.width, type(event)
-    place = step % width if step >= 0 else ~(~step % width)
-    if place not in answered:
-        is_verdict = type(event) is VerdictReturned and (event.result is None or event.result.kind is not VerdictKind.FAULT)
-        if is_verdict or kind is StepReturned or kind is SpeculationReturned:
-            answered.add(place)
-    elif type(event) is StepRaised and event.outage is not None:
-        return msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
-    elif type(event) is VerdictReturned and event.result is not None and event.result.failure is not None:
-        failure = msgspec.structs.replace(event.result.failure, has_answered=True)
-        return msgspec.structs.replace(event, result=replace(event.result, failure=failure))
+def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
+    """Trace and count a verdict. For a verifier that is unavailable, the returned event says whether it has ever worked here."""
+    program, result = run.program, event.result
+    if run.trace is not None:
+        run.trace.judged(event)
+    if program.counter is not None:
+        program.counter.judged(step, result)
+        if event.ahead:
+            for following, verdict in zip(program.plan.followers(step), event.ahead, strict=False):
+                program.counter.judged(following, verdict.result)
+    place = ~(step % program.plan.width)
+    if place not in program.answered:
+        if result is None or result.kind is not VerdictKind.FAULT:
+            program.answered.add(place)
+    elif result is not None and result.failure is not None:
+        failure = msgspec.structs.replace(result.failure, has_answered=True)
+        return msgspec.structs.replace(event, result=replace(result, failure=failure))
     return event
 
 
@@ -545,5 +553,5 @@ class AppendQueue:
             answers = [copy(error) for _ in entries]
         except Exception as error:  # noqa: BLE001 - the boundary to a store that may be a user's
             answers = [StoreError(f"the store failed to append: {type(error).__name__}: {error}") for _ in entries]
-        self.refused += sum(isinstance(answer, StoreError) for answer in answers)
+        self.refused += len(answers) - list(map(type, answers)).count(Answer)
         return answers

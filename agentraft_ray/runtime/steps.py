@@ -262,6 +262,7 @@ class RunningStep:
         "_thread",
         "_votes",
         "call",
+        "is_async",
         "timeout_s",
     )
 
@@ -271,7 +272,6 @@ class RunningStep:
         fn: Callable[[StepContext], Any],
         ctx: StepContext,
         timeout_s: float | None,
-        *,
         pure: bool = False,
         votes: bool = False,
         recorder: Callable[[], Recorder] | None = None,
@@ -279,6 +279,7 @@ class RunningStep:
     ) -> None:
         self.call = call
         self.timeout_s = timeout_s
+        self.is_async = _is_async(fn)  # it runs on the event loop
         self._fn = fn
         self._ctx = ctx
         self._pure = pure
@@ -308,13 +309,12 @@ class RunningStep:
         `wanted` = what the function declares that it returns (`checkpoint.declared`). `ends` is called when the attempt is to be stopped,
         with `ended` as its event: it waits for people, or its time is over. Unless `is_timed`, the host checks the latter, by `left_s`.
         """
-        fn, ctx = self._fn, self._ctx
+        fn, ctx, is_async = self._fn, self._ctx, self.is_async
         timer = None
         self._host = threads, bytes_max, asyncio.get_running_loop(), ends
         ctx.host = self
         labelled = running_step.set(ctx)
         try:
-            is_async = _is_async(fn)
             if not is_async:
                 await threads.take_room()
             self._began = time.perf_counter()
@@ -369,11 +369,6 @@ class RunningStep:
     def context(self) -> StepContext:
         """What the function was called with."""
         return self._ctx
-
-    @property
-    def is_async(self) -> bool:
-        """Whether the function runs on the event loop."""
-        return _is_async(self._fn)
 
     def left_s(self) -> float | None:
         """How much of its time a running step has left; None where it has no bound."""

@@ -18,7 +18,7 @@ from agentraft_ray.identity import GENESIS, chain
 from agentraft_ray.protocol import RunMachine, RunState, decode_record, encode_record, fold
 from agentraft_ray.protocol.messages import Call, CommandReceived, PermitGranted, StepRaised, StepReturned, Tick, VerdictReturned
 from agentraft_ray.protocol.plan import Policies
-from agentraft_ray.protocol.records import Record, RunAdmitted, RunFinished, StepCommitted
+from agentraft_ray.protocol.records import Question, Record, RunAdmitted, RunFinished, RunParked, StepCommitted, Wait
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
 from tests.simulator.world import World
 from tests.unit.scripted_runs import RUN, SCRIPTED, ScriptedRun
@@ -293,3 +293,15 @@ def test_a_finished_log_starts_nothing() -> None:
         assert machine.take_ready() is None
         assert isinstance(decode_record(log[-1]), RunFinished)
         assert isinstance(decode_record(log[0]), RunAdmitted)
+
+
+@pytest.mark.parametrize("wait", [Wait("rewound", "3 records are gone"), Wait("poisoned", "claimed too often")], ids=lambda wait: wait.kind)
+def test_an_answer_does_not_resume_a_run_that_waits_for_an_operator(wait: Wait) -> None:
+    run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?"))
+    run.machine = RunMachine(fold(RUN, run.log), listening=False)
+    run.machine.persist(RunParked.on([wait], run.now))
+    run.answers_question("pay?", "yes", "a1")
+    state = fold(RUN, run.log)
+    assert (state.parked, state.answers) == ((wait,), {b"pay?": "yes"})
+    run.claim()
+    assert run.commits("paid").machine.state.finished is not None
