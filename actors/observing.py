@@ -120,20 +120,29 @@ def _ray_meter(deployment: str) -> Meter:
 
 
 _DEPLOYMENT = "deployment"
+_VALUES_MAX = 128  # that wait in one histogram
 
 
 class _RayDistribution(Distribution):
-    """Passes every value on; Ray keeps the buckets."""
+    """Passes the values on in batches, so that no reply waits for it; Ray keeps the buckets."""
 
-    __slots__ = ("_observe", "_tags")
+    __slots__ = ("_observe", "_tags", "_values")
 
     def __init__(self, metric: Metric, labels: tuple[str, ...], made: Any) -> None:
         super().__init__(metric, labels)
         self._observe = made.observe
         self._tags = _tags(metric, labels)
+        self._values: list[float] = []
 
     def observe(self, value: float) -> None:
-        self._observe(value, tags=self._tags)
+        self._values.append(value)
+        if len(self._values) >= _VALUES_MAX:
+            self.report()
+
+    def report(self) -> None:
+        values, self._values = self._values, []
+        for value in values:
+            self._observe(value, self._tags)
 
 
 class RayMeter(Meter):
@@ -146,7 +155,10 @@ class RayMeter(Meter):
         self._reported: dict[tuple[str, tuple[str, ...]], float] = {}
 
     def report(self) -> None:
-        """Export the growth of counters and the values of gauges."""
+        """Export the values of histograms and gauges, and the growth of counters."""
+        for distribution in list(self._distributions.values()):
+            assert isinstance(distribution, _RayDistribution)
+            distribution.report()
         for key, series in self._series.items():
             metric, value = series.metric, series.value
             if metric.kind == "gauge":
