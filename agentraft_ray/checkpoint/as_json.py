@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
-from agentraft_ray.values.json_like import json_like
+from agentraft_ray.values.instances import json_like
 
 __all__ = ["json_value", "output_as_json"]
 

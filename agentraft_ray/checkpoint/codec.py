@@ -21,8 +21,18 @@ from msgspec.msgpack import Ext
 
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.errors import LogCorrupted, OutputNotEncodable
-from agentraft_ray.values.instances import OF_TEXT, Family, Misfit, builtin_of, builtin_value, extended, family_of, is_url, kept_as
-from agentraft_ray.values.numpy_scalars import python_scalar
+from agentraft_ray.values.instances import (
+    OF_TEXT,
+    Family,
+    Misfit,
+    builtin_of,
+    builtin_value,
+    extended,
+    family_of,
+    is_url,
+    kept_as,
+    python_scalar,
+)
 
 __all__ = [
     "NESTING_MAX",

@@ -1,10 +1,12 @@
-"""Instances of data classes: taken apart into their fields and rebuilt without running any code of the class.
+"""Instances of data classes: taken apart into their fields and rebuilt without running any code of the class. Also the plain
+equivalents of other values: Python's for the scalars of numpy, and JSON's for dates, amounts and sets.
 
 One `Family` for each way to write such a class: dataclasses and attrs, msgspec Structs, pydantic models, named tuples.
 """
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import datetime as dt
@@ -20,19 +22,17 @@ import re
 import sys
 import typing
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
+from fractions import Fraction
 from typing import Any, TypeVar
 
 import msgspec
-
-from agentraft_ray.values.numpy_scalars import python_scalar_type
 
 __all__ = [
     "IS_MISSING",
     "MISSING",
     "OF_TEXT",
     "Family",
-    "Flaw",
     "Misfit",
     "builtin_of",
     "builtin_value",
@@ -43,8 +43,32 @@ __all__ = [
     "is_left_to_pydantic",
     "is_schema_of_others",
     "is_url",
+    "json_like",
     "kept_as",
+    "python_scalar",
 ]
+
+_SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
+
+
+def python_scalar(value: Any) -> Any:
+    """``3`` for ``numpy.int64(3)``, and so on. A value comes back as it is where Python has nothing that is exactly the same."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.generic):
+        return value
+    found = value.item()
+    is_time = isinstance(value, (numpy.datetime64, numpy.timedelta64))
+    return value if type(found) not in _SCALARS or (is_time and type(found) is int) else found  # nanoseconds are a number there
+
+
+def python_scalar_type(kind: Any) -> Any:
+    """``int`` for ``numpy.int64``, and so on; any other class as it is."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not issubclass(kind, numpy.generic) or issubclass(kind, (numpy.datetime64, numpy.timedelta64, numpy.longdouble)):
+        return kind
+    bases = ((numpy.bool_, bool), (numpy.integer, int), (numpy.floating, float))
+    return next((python for base, python in bases if issubclass(kind, base)), kind)
+
 
 T = TypeVar("T")
 
@@ -503,3 +527,15 @@ def _slots(kind: Any) -> tuple[str, ...]:
         names = (slots,) if isinstance(slots, str) else slots
         found += [private + name if name.startswith("__") and not name.endswith("__") else name for name in names]
     return tuple([name for name in found if name not in {"__weakref__", "__dict__"}])
+
+
+_TEXTS = (pathlib.PurePath, ipaddress._IPAddressBase, Fraction)
+
+
+def json_like(value: Any) -> Any:
+    """A value of the standard library as JSON has it: a date as RFC 3339 says, an amount with its digits, an enum's member by its value,
+    a set as a list, always in the same order. Raises TypeError for others; containers are not converted."""
+    if isinstance(value, (Set, collections.deque)):
+        return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
+    is_text = isinstance(value, _TEXTS) or is_url(type(value))
+    return str(value) if is_text else msgspec.to_builtins(value)

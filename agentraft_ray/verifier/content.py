@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.values.json_like import json_like
+from agentraft_ray.values.instances import json_like
 
 __all__ = ["composed", "data_of", "fields_of", "is_empty", "leaves", "normalised", "plain", "render", "strict_json", "structured"]
 

@@ -16,7 +16,7 @@ from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.values.json_like import json_like
+from agentraft_ray.values.instances import json_like
 from agentraft_ray.verifier.asking import answer_of
 from agentraft_ray.verifier.base import Verifier, VerifyInput, listed, settable
 from agentraft_ray.verifier.content import fields_of, structured
