@@ -23,7 +23,7 @@ from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.protocol.messages import Verdict, VerdictReturned
 from agentraft_ray.protocol.records import Payload, TaskRecord
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
-from agentraft_ray.providers.lanes import EndpointGuard
+from agentraft_ray.providers.rate_limiter import EndpointGuard
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions, task_copy
 from agentraft_ray.runtime.outputs import History, LoggedOutputs

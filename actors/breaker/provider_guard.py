@@ -15,7 +15,7 @@ from agentraft_ray.breaker import BreakerPolicy, provider_policy
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
-from agentraft_ray.providers.lanes import Outcome
+from agentraft_ray.providers.rate_limiter import Outcome
 
 __all__ = ["ClusterGuard"]
 
@@ -44,14 +44,14 @@ class ClusterGuard:
         self._asked: dict[int, asyncio.Future[_Event]] = {}
         self._number = 0
 
-    async def enter(self, lane: str, limits: ProviderLimits) -> object | float:
+    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """See `Guard`."""
         breakers = self._of(limits)
         if not breakers.has_heard.is_set():
             await self._first_word(breakers)
         self._number += 1
         number = self._number
-        command = AcquirePermit(Call(self._token, number), lane, f"{self._token.owner}/{number}")
+        command = AcquirePermit(Call(self._token, number), endpoint, f"{self._token.owner}/{number}")
         answer = breakers.acquire(command, "", self._clock())
         if answer is None:  # the actor says who may try
             waiting = self._asked[number] = asyncio.get_running_loop().create_future()
@@ -72,9 +72,9 @@ class ClusterGuard:
         assert isinstance(leave, _Leave)
         leave.breakers.settle(leave.permit, outcome)
 
-    def shut(self, lane: str, limits: ProviderLimits, for_s: float) -> None:
+    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `Guard`."""
-        self._of(limits).shut(lane, for_s)
+        self._of(limits).shut(endpoint, for_s)
 
     async def close(self) -> None:
         """Send what is not reported yet, and stop."""

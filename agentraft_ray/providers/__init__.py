@@ -1,7 +1,7 @@
 """The clients of model providers: one module per provider, over its official SDK, imported on first use.
 
-Zero retries and explicit time-outs everywhere: the coordinator is the one owner of retries. Every outcome at a provider becomes a
-`Completion` or a `VerifierFault`.
+`PROVIDERS` lists them, `choose` picks one from the environment, and `complete` sends a request. No SDK retries by itself, and every request
+has a time-out: only the coordinator retries. Every outcome at a provider becomes a `Completion` or a `VerifierFault`.
 """
 
 from __future__ import annotations
@@ -9,29 +9,35 @@ from __future__ import annotations
 import importlib
 import importlib.util
 import time
+import warnings
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.completion import Completion, StopReason
+from agentraft_ray.providers.base import Completion, ProviderConfig, StopReason
 from agentraft_ray.providers.connections import ProviderConnections, current_visit
-from agentraft_ray.providers.models import DEFAULT_MODELS, ModelTraits, accepts_temperature, adapted, manner_of
-from agentraft_ray.providers.settings import ProviderConfig
+from agentraft_ray.providers.models import DEFAULT_MODELS, ModelTraits, accepts_temperature, adapted, traits_of
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
 
 __all__ = [
     "DEFAULT_MODELS",
+    "LOCAL",
+    "MODEL_VARIABLE",
     "PROVIDERS",
+    "PROVIDER_VARIABLE",
     "Completion",
+    "FoundModel",
     "Provider",
     "ProviderConfig",
     "ProviderLimits",
     "StopReason",
     "accepts_temperature",
+    "choose",
     "complete",
+    "find",
     "secrets_of",
 ]
 
@@ -119,13 +125,13 @@ async def complete(config: ProviderConfig, system: str, user: str, left_s: float
         try:
             client = await connections.client(config.client_key, lambda: _open(known, config))
         except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
-            return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.lane)
-        lane = connections.lane(config.lane, config.limits)
+            return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
+        limiter = connections.rate_limiter(config.endpoint, config.limits)
 
         async def send(timeout_s: float) -> Completion | VerifierFault:
             return await _send(client, connections, config, system, user, timeout_s)
 
-        return await lane.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
+        return await limiter.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
 
 
 async def _send(
@@ -133,21 +139,21 @@ async def _send(
 ) -> Completion | VerifierFault:
     answer: Completion | VerifierFault
     for _ in range(config.limits.adaptations_max + 1):
-        manner = _manner(connections, config)
-        answer = await client.send(config, manner, system, user, timeout_s)
+        traits = _traits(connections, config)
+        answer = await client.send(config, traits, system, user, timeout_s)
         if not isinstance(answer, VerifierFault) or answer.kind is not FaultKind.BAD_REQUEST:
             break
-        other = adapted(config.provider, manner, answer.message)
+        other = adapted(config.provider, traits, answer.message)
         if other is None:
             break
-        connections.manners[config.lane] = other
+        connections.traits[config.endpoint] = other
     return answer
 
 
-def _manner(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
-    found = connections.manners.get(config.lane)
+def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
+    found = connections.traits.get(config.endpoint)
     if found is None:
-        found = connections.manners[config.lane] = manner_of(config.provider, config.model, compatible=config.base_url is not None)
+        found = connections.traits[config.endpoint] = traits_of(config.provider, config.model, compatible=config.base_url is not None)
     return found
 
 
@@ -160,3 +166,97 @@ async def _open(known: Provider, config: ProviderConfig) -> Any:
     await in_thread(importlib.import_module, known.package)  # for seconds, in which other requests continue
     module = importlib.import_module(f"{__name__}.{known.module}")
     return await module.open_client(config)
+
+
+PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
+BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
+"""Says that the machine itself has credentials for Bedrock, a role for instance, which no variable shows."""
+MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
+LOCAL = "local"
+"""The provider that is a model of one's own, served by vLLM; it is never chosen unless it is named."""
+
+_RULES_ONLY = ("none", "rules")
+_OFF = ("", "0", "false", "no", "off")
+_warned: set[str] = set()
+
+
+class FoundModel(NamedTuple):
+    """A provider, and the model and region where the environment names them."""
+
+    provider: str
+    model: str | None = None
+    region: str | None = None
+
+
+def find(environ: Mapping[str, str]) -> FoundModel | None:
+    """The provider that `environ` names or has credentials for and whose package is installed, or None; see `verifier.detection.detect`.
+
+    Raises VerifierUnavailable for a forced provider that could not be asked.
+    """
+    forced = _forced_name(environ)
+    if forced in _RULES_ONLY:
+        return None
+    if forced == LOCAL:
+        return _found(LOCAL, environ)
+    if forced:
+        _check_forced(forced, environ)
+        return _found(forced, environ)
+    name = _offered(environ)
+    if name is None:
+        return None
+    if not PROVIDERS[name].is_installed():
+        _warn_once(name)
+        return None
+    return _found(name, environ)
+
+
+def choose(environ: Mapping[str, str]) -> FoundModel:
+    """The provider that `environ` names, installed or not. Raises VerifierUnavailable where it names none."""
+    forced = _forced_name(environ)
+    name = forced if forced in PROVIDERS else None if forced else _offered(environ)
+    if name is None:
+        known = ", ".join(PROVIDERS)
+        raise VerifierUnavailable(f"which model is to judge? Pass provider= ({known}) or complete_fn=, or set {PROVIDER_VARIABLE}")
+    return _found(name, environ)
+
+
+def _forced_name(environ: Mapping[str, str]) -> str:
+    return environ.get(PROVIDER_VARIABLE, "").strip().casefold()
+
+
+def _offered(environ: Mapping[str, str]) -> str | None:
+    """The first provider with credentials and its package; where no package is there, the first with credentials."""
+    is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
+    named = [name for name, provider in PROVIDERS.items() if provider.has_credentials(environ) or (name == "bedrock" and is_on)]
+    return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
+
+
+def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
+    region = (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None) if name == "bedrock" else None
+    return FoundModel(name, environ.get(MODEL_VARIABLE, "").strip() or None, region)
+
+
+def _check_forced(name: str, environ: Mapping[str, str]) -> None:
+    """Raises VerifierUnavailable where the forced provider could not be asked."""
+    asked = f"{PROVIDER_VARIABLE}={name}"
+    provider = PROVIDERS.get(name)
+    if provider is None:
+        problem = f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or none for rules only"
+    else:
+        problem = provider.missing(environ)
+    if not problem:
+        return
+    raise VerifierUnavailable(f"{asked} {problem}", provider=name)
+
+
+def _warn_once(name: str) -> None:
+    if name in _warned:
+        return
+    _warned.add(name)
+    provider = PROVIDERS[name]
+    warnings.warn(
+        f"credentials for {name} are set but the package {provider.package} is missing, so outputs are judged by rules only;"
+        f" {provider.install_hint()}, or set {PROVIDER_VARIABLE}=none to say that rules are enough",
+        RuntimeWarning,
+        stacklevel=5,
+    )

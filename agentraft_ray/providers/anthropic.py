@@ -5,12 +5,19 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.completion import Completion, StopReason
-from agentraft_ray.providers.faults import fault_of_raise, fault_of_status, read
+from agentraft_ray.providers.base import (
+    VERDICT_NAME,
+    VERDICT_PURPOSE,
+    VERDICT_SCHEMA,
+    Completion,
+    ProviderConfig,
+    SdkClient,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray.providers.settings import ProviderConfig
-from agentraft_ray.providers.verdict_schema import VERDICT_NAME, VERDICT_PURPOSE, VERDICT_SCHEMA
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
@@ -32,29 +39,14 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
     """A client of the place that `config` names."""
     import anthropic  # noqa: PLC0415 - an extra
 
-    return AnthropicClient(
-        anthropic.AsyncAnthropic(
-            api_key=config.api_key,
-            base_url=config.base_url,
-            max_retries=0,
-            timeout=config.limits.call_timeout_s,
-        ),
-        anthropic.Timeout,
-    )
+    return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, config.api_key)
 
 
-class AnthropicClient:
+class AnthropicClient(SdkClient):
     """One `AsyncAnthropic`."""
 
-    def __init__(self, sdk: Any, timeout: Any) -> None:
-        self._sdk = sdk
-        self._timeout_class = timeout
-
-    def _timeout(self, timeout_s: float, limits: ProviderLimits) -> Any:
-        return self._timeout_class(timeout_s, connect=min(timeout_s, limits.connect_timeout_s))
-
     async def send(
-        self, config: ProviderConfig, manner: ModelTraits, system: str, user: str, timeout_s: float
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """One request."""
         import anthropic  # noqa: PLC0415
@@ -64,22 +56,18 @@ class AnthropicClient:
                 model=config.model,
                 messages=[{"role": "user", "content": user}],
                 system=system,
-                max_tokens=config.tokens_max(manner),
+                max_tokens=config.tokens_max(traits),
                 timeout=self._timeout(timeout_s, config.limits),
-                **_options(config, manner),
+                **_options(config, traits),
             )
         except anthropic.APIStatusError as error:
             said, code = _words(error.body)
-            return fault_of_status(error.status_code, said or error.message, config.lane, error.response.headers, code=code)
+            return fault_of_status(error.status_code, said or error.message, config.endpoint, error.response.headers, code=code)
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
-            fault = fault_of_raise(error, config.lane)
+            fault = fault_of_raise(error, config.endpoint)
             has_none = isinstance(error, TypeError) and "authentication" in str(error)  # only a request shows that there are none
-            return VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.lane) if has_none else fault
-        return read(_completion, message, config.lane)
-
-    async def close(self) -> None:
-        """See `Client`."""
-        await self._sdk.close()
+            return VerifierFault(FaultKind.UNAVAILABLE, fault.message, config.endpoint) if has_none else fault
+        return read(_completion, message, config.endpoint)
 
 
 def _words(body: Any) -> tuple[str, str]:
@@ -92,21 +80,21 @@ def _words(body: Any) -> tuple[str, str]:
     return str(error.get("message") or ""), str(code or error.get("type") or "")
 
 
-def _options(config: ProviderConfig, manner: ModelTraits) -> dict[str, Any]:
+def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     options: dict[str, Any] = {}
     output: dict[str, Any] = {}
-    if manner.mechanism is Mechanism.SCHEMA:
+    if traits.mechanism is Mechanism.SCHEMA:
         output["format"] = _FORMAT
-    elif manner.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
-        options["tools"] = [{**_TOOL, "strict": True} if manner.mechanism is Mechanism.STRICT_TOOL else _TOOL]
+    elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
+        options["tools"] = [{**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL]
         options["tool_choice"] = _TOOL_CHOICE
-    if manner.thinking is Thinking.OFF:
+    if traits.thinking is Thinking.OFF:
         options["thinking"] = {"type": "disabled"}
-    elif manner.thinking is Thinking.LEAST:
+    elif traits.thinking is Thinking.LEAST:
         output["effort"] = "low"
     if output:
         options["output_config"] = output
-    if manner.temperature and config.temperature is not None:
+    if traits.temperature and config.temperature is not None:
         options["extra_body"] = {"temperature": config.temperature}  # the SDK's signature no longer has one
     return options
 

@@ -2,19 +2,112 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
+import queue
+import threading
+from collections.abc import Callable
 from functools import cache
-from typing import Any
+from typing import Any, TypeVar
 
-from agentraft_ray.providers.completion import Completion, StopReason
-from agentraft_ray.providers.faults import fault_of_raise, fault_of_status, read
+from agentraft_ray.providers.base import (
+    VERDICT_NAME,
+    VERDICT_PURPOSE,
+    VERDICT_SCHEMA,
+    VERDICT_SCHEMA_JSON,
+    Completion,
+    ProviderConfig,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray.providers.settings import ProviderConfig
-from agentraft_ray.providers.threads import BoundedThreads
-from agentraft_ray.providers.verdict_schema import VERDICT_NAME, VERDICT_PURPOSE, VERDICT_SCHEMA, VERDICT_SCHEMA_JSON
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["BedrockClient", "open_client"]
+__all__ = ["BoundedThreads", "open_client"]
+
+T = TypeVar("T")
+_Work = tuple[Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Any]"]
+
+
+class BoundedThreads:
+    """At most `threads_max` threads for one event loop; each ends after `idle_s` without work.
+
+    A blocking call cannot be stopped: a cancelled caller stops waiting, but the thread keeps its slot until the call returns.
+    """
+
+    def __init__(self, threads_max: int, idle_s: float, name: str) -> None:
+        self._room = asyncio.Semaphore(threads_max)
+        self._idle_s = idle_s
+        self._name = name
+        self._work: queue.SimpleQueue[_Work | None] = queue.SimpleQueue()
+        self._lock = threading.Lock()
+        self._idle = 0
+        self.count = 0
+
+    async def call(self, function: Callable[..., T], *arguments: Any) -> T:
+        """`function(*arguments)` in a thread, once there is one. What it raises passes through."""
+        await self._room.acquire()
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[T] = loop.create_future()
+        self._work.put((lambda: function(*arguments), loop, done))
+        with self._lock:
+            needs_one = self._idle == 0
+            self._idle -= not needs_one
+            self.count += needs_one
+        if needs_one:
+            threading.Thread(target=self._run, name=self._name, daemon=True).start()
+        return await done
+
+    def close(self) -> None:
+        """Have idle threads end now; busy ones end with their calls."""
+        with self._lock:
+            for _ in range(self.count):
+                self._work.put(None)
+
+    def _run(self) -> None:
+        while True:
+            try:
+                item = self._work.get(timeout=self._idle_s)
+            except queue.Empty:
+                item = None
+            if item is None and self._leaves():
+                return
+            if item is not None:
+                self._do(*item)
+
+    def _leaves(self) -> bool:
+        with self._lock:
+            if self._idle == 0:  # this thread has work: in the queue, or about to be there
+                return False
+            self._idle -= 1
+            self.count -= 1
+            return True
+
+    def _do(self, work: Callable[[], Any], loop: asyncio.AbstractEventLoop, done: asyncio.Future[Any]) -> None:
+        result, error = None, None
+        try:
+            result = work()
+        except BaseException as problem:  # noqa: BLE001 - carried to the waiting coroutine
+            error = problem
+        with self._lock:
+            self._idle += 1
+        with contextlib.suppress(RuntimeError):  # the loop has closed: no caller waits
+            loop.call_soon_threadsafe(self._settle, done, result, error)
+
+    def _settle(self, done: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
+        self._room.release()
+        if done.done():
+            return
+        if error is None:
+            done.set_result(result)
+        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
+            done.set_exception(error)
+        else:
+            done.set_exception(RuntimeError(f"{type(error).__name__}: {error}"))
+
 
 _REGION = "us-east-1"
 _STOPS = {
@@ -102,29 +195,29 @@ class BedrockClient:
         self._threads = threads
 
     async def send(
-        self, config: ProviderConfig, manner: ModelTraits, system: str, user: str, timeout_s: float
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """One request. When it is cancelled, or takes longer than `timeout_s`, its thread still ends only with the call."""
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
         try:
-            response = await self._threads.call(self._converse, _request(config, manner, system, user))
+            response = await self._threads.call(self._converse, _request(config, traits, system, user))
         except ClientError as error:
             said, answered = error.response.get("Error", {}), error.response.get("ResponseMetadata", {})
             return fault_of_status(
                 answered.get("HTTPStatusCode", 0),
                 said.get("Message", ""),
-                config.lane,
+                config.endpoint,
                 answered.get("HTTPHeaders", {}),
                 code=said.get("Code", ""),
             )
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
-            fault = fault_of_raise(error, config.lane)
+            fault = fault_of_raise(error, config.endpoint)
             kind = _KINDS.get(type(error).__name__)
-            return fault if kind is None else VerifierFault(kind, fault.message, config.lane)
+            return fault if kind is None else VerifierFault(kind, fault.message, config.endpoint)
         if "stopReason" not in response:
-            return VerifierFault(FaultKind.CONNECTION, "the answer broke off", config.lane)
-        return read(_completion, response, config.lane)
+            return VerifierFault(FaultKind.CONNECTION, "the answer broke off", config.endpoint)
+        return read(_completion, response, config.endpoint)
 
     def _converse(self, request: dict[str, Any]) -> Any:
         return self._sdk.converse(**request)
@@ -135,24 +228,24 @@ class BedrockClient:
         self._sdk.close()
 
 
-def _request(config: ProviderConfig, manner: ModelTraits, system: str, user: str) -> dict[str, Any]:
+def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
     # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the model's maximum.
-    inference: dict[str, Any] = {"maxTokens": config.tokens_max(manner)}
-    if manner.temperature and config.temperature is not None:
+    inference: dict[str, Any] = {"maxTokens": config.tokens_max(traits)}
+    if traits.temperature and config.temperature is not None:
         inference["temperature"] = config.temperature
     request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}
-    if manner.system:
+    if traits.system:
         request["system"] = [{"text": system}]
-    text = user if manner.system else f"{system}\n\n{user}"
+    text = user if traits.system else f"{system}\n\n{user}"
     request["messages"] = [{"role": "user", "content": [{"text": text}]}]
-    if manner.mechanism is Mechanism.SCHEMA:
+    if traits.mechanism is Mechanism.SCHEMA:
         request["outputConfig"] = dict(_OUTPUT)
-    elif manner.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
-        tool = {**_TOOL, "strict": True} if manner.mechanism is Mechanism.STRICT_TOOL else _TOOL
+    elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
+        tool = {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
         request["toolConfig"] = {"tools": [{"toolSpec": tool}], "toolChoice": _tool_choice(config.model)}
-    if manner.thinking is Thinking.OFF:
+    if traits.thinking is Thinking.OFF:
         request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
-    elif manner.thinking is Thinking.LEAST:
+    elif traits.thinking is Thinking.LEAST:
         request.setdefault("outputConfig", {})["effort"] = "low"
     return request
 

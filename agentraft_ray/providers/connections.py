@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from typing import Any, Protocol
 
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.lanes import EndpointGuard, LocalGuard, RateLimiter
 from agentraft_ray.providers.models import ModelTraits
+from agentraft_ray.providers.rate_limiter import EndpointGuard, LocalGuard, RateLimiter
 
 __all__ = ["Client", "ProviderConnections", "Visit", "connections_here", "current_visit", "guard_process", "visiting"]
 
@@ -32,8 +32,8 @@ class ProviderConnections:
 
     def __init__(self, guard: EndpointGuard | None = None, engines: Any = None) -> None:
         self.engines = engines
-        self.lanes: dict[str, RateLimiter] = {}
-        self.manners: dict[str, ModelTraits] = {}  # by rate limiter, without the settings that its server does not know
+        self.rate_limiters: dict[str, RateLimiter] = {}
+        self.traits: dict[str, ModelTraits] = {}  # by rate limiter, without the settings that its server does not know
         self._guard = guard
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[Client]] = {}
@@ -44,11 +44,11 @@ class ProviderConnections:
         """Who says whether a request may be sent."""
         return self._guard or _process_guard or self._own
 
-    def lane(self, name: str, limits: ProviderLimits) -> RateLimiter:
+    def rate_limiter(self, name: str, limits: ProviderLimits) -> RateLimiter:
         """The rate limiter of this name; its limits are those of its first use."""
-        found = self.lanes.get(name)
+        found = self.rate_limiters.get(name)
         if found is None:
-            found = self.lanes[name] = RateLimiter(name, limits)
+            found = self.rate_limiters[name] = RateLimiter(name, limits)
         return found
 
     async def client(self, key: Hashable, make: Maker) -> Client:

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from agentraft_ray.providers.completion import Completion, StopReason
-from agentraft_ray.providers.faults import fault_of_raise, fault_of_status, read
+from agentraft_ray.providers.base import VERDICT_SCHEMA, Completion, ProviderConfig, StopReason, fault_of_raise, fault_of_status, read
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray.providers.settings import ProviderConfig
-from agentraft_ray.providers.verdict_schema import VERDICT_SCHEMA
 from agentraft_ray.retry_after import duration_s
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -57,44 +54,44 @@ class GeminiClient:
         self._configs: dict[tuple[Any, ...], Any] = {}
 
     async def send(
-        self, config: ProviderConfig, manner: ModelTraits, system: str, user: str, timeout_s: float
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """One request; the caller keeps the time."""
         from google.genai import errors  # noqa: PLC0415
 
         try:
             response = await self._sdk.aio.models.generate_content(
-                model=config.model, contents=user, config=self._settings(config, manner, system)
+                model=config.model, contents=user, config=self._settings(config, traits, system)
             )
         except errors.APIError as error:
-            return _fault(error, config.lane)
+            return _fault(error, config.endpoint)
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
-            return fault_of_raise(error, config.lane)
-        return read(_completion, response, config.lane)
+            return fault_of_raise(error, config.endpoint)
+        return read(_completion, response, config.endpoint)
 
     async def close(self) -> None:
         """See `Client`."""
         await self._sdk.aio.aclose()
         self._sdk.close()
 
-    def _settings(self, config: ProviderConfig, manner: ModelTraits, system: str) -> Any:
-        """The SDK's settings for one manner; it takes longer to check them than to send a request."""
-        key = (manner, system, config.temperature, config.tokens_max(manner))
+    def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
+        """The SDK's settings for one traits; it takes longer to check them than to send a request."""
+        key = (traits, system, config.temperature, config.tokens_max(traits))
         found = self._configs.get(key)
         if found is None:
             found = self._configs[key] = self._types.GenerateContentConfig(
                 system_instruction=system,
-                max_output_tokens=config.tokens_max(manner),
-                temperature=config.temperature if manner.temperature else None,
-                response_mime_type=None if manner.mechanism is Mechanism.PROMPT else "application/json",
-                response_json_schema=VERDICT_SCHEMA if manner.mechanism is Mechanism.SCHEMA else None,
-                thinking_config=self._thinking(manner),
+                max_output_tokens=config.tokens_max(traits),
+                temperature=config.temperature if traits.temperature else None,
+                response_mime_type=None if traits.mechanism is Mechanism.PROMPT else "application/json",
+                response_json_schema=VERDICT_SCHEMA if traits.mechanism is Mechanism.SCHEMA else None,
+                thinking_config=self._thinking(traits),
                 automatic_function_calling=self._types.AutomaticFunctionCallingConfig(disable=True),
             )
         return found
 
-    def _thinking(self, manner: ModelTraits) -> Any:
-        match manner.thinking:
+    def _thinking(self, traits: ModelTraits) -> Any:
+        match traits.thinking:
             case Thinking.OFF:
                 return self._types.ThinkingConfig(thinking_budget=0)
             case Thinking.LEAST:

@@ -10,7 +10,7 @@ import re
 from enum import Enum
 from typing import NamedTuple
 
-__all__ = ["DEFAULT_MODELS", "Mechanism", "ModelTraits", "Thinking", "accepts_temperature", "adapted", "manner_of"]
+__all__ = ["DEFAULT_MODELS", "Mechanism", "ModelTraits", "Thinking", "accepts_temperature", "adapted", "traits_of"]
 
 # Small, cheap models: a verdict is a short text. Named by what their providers list as current in November 2026.
 DEFAULT_MODELS: dict[str, str] = {
@@ -55,7 +55,7 @@ _STRICT_TOOL = ModelTraits(Mechanism.STRICT_TOOL)
 _TOOL = ModelTraits(Mechanism.TOOL)
 _PROMPT = ModelTraits(Mechanism.PROMPT)
 
-# Provider -> (what the id contains, manner); the first that matches counts, "" matches all. Newer models answer 400 to a temperature,
+# Provider -> (what the id contains, traits); the first that matches counts, "" matches all. Newer models answer 400 to a temperature,
 # or ignore it.
 _MANNERS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
     "anthropic": (
@@ -112,29 +112,29 @@ _LESS_STRICT: dict[str, dict[Mechanism, Mechanism]] = {
 }
 
 
-def manner_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
+def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
     """How a model is asked, by the table. `compatible`: another service serves it over the provider's protocol."""
     rows = _MANNERS["compatible" if compatible and provider == "openai" else provider]
-    return next(manner for pattern, manner in rows if not pattern or re.search(pattern, model))
+    return next(traits for pattern, traits in rows if not pattern or re.search(pattern, model))
 
 
-def adapted(provider: str, manner: ModelTraits, said: str) -> ModelTraits | None:
-    """Another manner after a server has answered 400 with `said`: without what it does not know. None where it speaks of none of it."""
-    if manner.temperature and "temperature" in said:
-        return manner._replace(temperature=False)
+def adapted(provider: str, traits: ModelTraits, said: str) -> ModelTraits | None:
+    """Other traits after a server has answered 400 with `said`: without what it does not know. None where it speaks of none of it."""
+    if traits.temperature and "temperature" in said:
+        return traits._replace(temperature=False)
     if "max_completion_tokens" in said or ("max_tokens" in said and "not supported" in said):
-        return manner._replace(new_limit=not manner.new_limit) if provider == "openai" else None
-    if manner.thinking is not Thinking.AS_IS and _THINKING_WORDS.search(said):
-        return manner._replace(thinking=Thinking.LEAST if manner.thinking is Thinking.OFF else Thinking.AS_IS)
-    is_about_form = _FORMAT_WORDS.search(said) or (manner.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(said))
-    weaker = _LESS_STRICT[provider].get(manner.mechanism)
+        return traits._replace(new_limit=not traits.new_limit) if provider == "openai" else None
+    if traits.thinking is not Thinking.AS_IS and _THINKING_WORDS.search(said):
+        return traits._replace(thinking=Thinking.LEAST if traits.thinking is Thinking.OFF else Thinking.AS_IS)
+    is_about_form = _FORMAT_WORDS.search(said) or (traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(said))
+    weaker = _LESS_STRICT[provider].get(traits.mechanism)
     if is_about_form and weaker is not None:
-        return manner._replace(mechanism=weaker)
-    if manner.system and "system" in said.lower():
-        return manner._replace(system=False)
+        return traits._replace(mechanism=weaker)
+    if traits.system and "system" in said.lower():
+        return traits._replace(system=False)
     return None
 
 
 def accepts_temperature(provider: str, model: str) -> bool:
     """Whether the table has the model take a temperature."""
-    return manner_of(provider, model).temperature
+    return traits_of(provider, model).temperature

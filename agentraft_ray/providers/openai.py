@@ -8,12 +8,18 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.completion import Completion, StopReason
-from agentraft_ray.providers.faults import fault_of_raise, fault_of_status, read
+from agentraft_ray.providers.base import (
+    VERDICT_NAME,
+    VERDICT_SCHEMA,
+    Completion,
+    ProviderConfig,
+    SdkClient,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray.providers.settings import ProviderConfig
-from agentraft_ray.providers.verdict_schema import VERDICT_NAME, VERDICT_SCHEMA
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
@@ -31,42 +37,27 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
     import openai  # noqa: PLC0415 - an extra
 
     key = config.api_key or (os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None)  # servers of one's own need none
-    return OpenAIClient(
-        openai.AsyncOpenAI(
-            api_key=key,
-            base_url=config.base_url,
-            max_retries=0,
-            timeout=config.limits.call_timeout_s,
-        ),
-        openai.Timeout,
-    )
+    return OpenAIClient(openai.AsyncOpenAI, openai.Timeout, config, key)
 
 
-class OpenAIClient:
+class OpenAIClient(SdkClient):
     """One `AsyncOpenAI`."""
 
-    def __init__(self, sdk: Any, timeout: Any) -> None:
-        self._sdk = sdk
-        self._timeout_class = timeout
-
-    def _timeout(self, timeout_s: float, limits: ProviderLimits) -> Any:
-        return self._timeout_class(timeout_s, connect=min(timeout_s, limits.connect_timeout_s))
-
     async def send(
-        self, config: ProviderConfig, manner: ModelTraits, system: str, user: str, timeout_s: float
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """One request."""
         import openai  # noqa: PLC0415
 
-        options: dict[str, Any] = {"max_completion_tokens" if manner.new_limit else "max_tokens": config.tokens_max(manner)}
-        if manner.mechanism in _FORMATS:
-            options["response_format"] = _FORMATS[manner.mechanism]
-        if manner.thinking in _EFFORTS:
-            options["reasoning_effort"] = _EFFORTS[manner.thinking]
-        if manner.temperature and config.temperature is not None:
+        options: dict[str, Any] = {"max_completion_tokens" if traits.new_limit else "max_tokens": config.tokens_max(traits)}
+        if traits.mechanism in _FORMATS:
+            options["response_format"] = _FORMATS[traits.mechanism]
+        if traits.thinking in _EFFORTS:
+            options["reasoning_effort"] = _EFFORTS[traits.thinking]
+        if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
         messages = [{"role": "system", "content": system}, {"role": "user", "content": user}]
-        if not manner.system:
+        if not traits.system:
             messages = [{"role": "user", "content": f"{system}\n\n{user}"}]
         try:
             response = await self._sdk.chat.completions.create(
@@ -74,14 +65,10 @@ class OpenAIClient:
             )
         except openai.APIStatusError as error:
             code = str(error.code or error.type or "")  # servers of one's own send numbers
-            return fault_of_status(error.status_code, error.message, config.lane, error.response.headers, code=code)
+            return fault_of_status(error.status_code, error.message, config.endpoint, error.response.headers, code=code)
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
-            return fault_of_raise(error, config.lane)
-        return read(_completion, response, config.lane)
-
-    async def close(self) -> None:
-        """See `Client`."""
-        await self._sdk.close()
+            return fault_of_raise(error, config.endpoint)
+        return read(_completion, response, config.endpoint)
 
 
 def _completion(response: Any) -> Completion:

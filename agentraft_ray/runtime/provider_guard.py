@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, provider_policy
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.lanes import Outcome
+from agentraft_ray.providers.rate_limiter import Outcome
 
 __all__ = ["ProcessGuard"]
 
@@ -31,16 +31,16 @@ class ProcessGuard:
         self._lock = threading.Lock()
         self._numbers = itertools.count()
 
-    async def enter(self, lane: str, limits: ProviderLimits) -> object | float:
+    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """See `Guard`."""
         now_s = self._clock()
         with self._lock:
             breakers = self._of(limits)
-            answer = breakers.acquire(lane, str(next(self._numbers)), "process", "", now_s)
+            answer = breakers.acquire(endpoint, str(next(self._numbers)), "process", "", now_s)
             if isinstance(answer, Permit):
                 return _Leave(breakers, answer)
             left_s = max(0.0, answer.retry_at_s - now_s)
-            return min(_SOON_S, left_s) if breakers.state(lane, now_s) is BreakerState.HALF_OPEN else left_s
+            return min(_SOON_S, left_s) if breakers.state(endpoint, now_s) is BreakerState.HALF_OPEN else left_s
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         """See `Guard`."""
@@ -48,15 +48,15 @@ class ProcessGuard:
         with self._lock:
             leave.breakers.settle(leave.permit, outcome, self._clock())
 
-    def shut(self, lane: str, limits: ProviderLimits, for_s: float) -> None:
+    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `Guard`."""
         with self._lock:
-            self._of(limits).shut(lane, for_s, self._clock())
+            self._of(limits).shut(endpoint, for_s, self._clock())
 
-    def state(self, lane: str, limits: ProviderLimits | None = None) -> BreakerState:
+    def state(self, endpoint: str, limits: ProviderLimits | None = None) -> BreakerState:
         """The state of a rate limiter's breaker."""
         with self._lock:
-            return self._of(limits or ProviderLimits()).state(lane, self._clock())
+            return self._of(limits or ProviderLimits()).state(endpoint, self._clock())
 
     def _of(self, limits: ProviderLimits) -> ScopedBreakers:
         policy = provider_policy(limits)

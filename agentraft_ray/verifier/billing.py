@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agentraft_ray.providers.completion import Completion
-from agentraft_ray.providers.faults import MAY_BE_BILLED
+from agentraft_ray.providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
 from agentraft_ray.verifier.prices import Price, PriceTable, load_catalogue, usd_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from agentraft_ray.providers.environment import LOCAL, find
+from agentraft_ray.providers import LOCAL, find
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.llm import LLMVerifier
 from agentraft_ray.verifier.vllm import VLLMVerifier

@@ -15,9 +15,8 @@ from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.providers import DEFAULT_MODELS, PROVIDERS, Completion, ProviderConfig, complete, secrets_of
-from agentraft_ray.providers.environment import FoundModel, choose
-from agentraft_ray.providers.models import manner_of
+from agentraft_ray.providers import DEFAULT_MODELS, PROVIDERS, Completion, FoundModel, ProviderConfig, choose, complete, secrets_of
+from agentraft_ray.providers.models import traits_of
 from agentraft_ray.taxonomy import FREE, Advice, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.tracebacks import described
 from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, settable
@@ -110,7 +109,7 @@ class LLMVerifier(Verifier):
         )
         answer_tokens = max_tokens
         if complete_fn is None:
-            answer_tokens = self._config.tokens_max(manner_of(provider, self.model, compatible=base_url is not None))
+            answer_tokens = self._config.tokens_max(traits_of(provider, self.model, compatible=base_url is not None))
         self._billing = Billing(provider, self.model, answer_tokens, prices, base_url)
         self.calibration: Calibration | None = None
         if calibration is not None:

@@ -17,8 +17,8 @@ from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.pipeline import Criticality
+from agentraft_ray.providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray.providers.connections import current_visit
-from agentraft_ray.providers.environment import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
 from agentraft_ray.verifier.calibration import Calibration

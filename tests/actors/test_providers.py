@@ -1,4 +1,4 @@
-"""Providers that are slow, limited, down or out of quota, on a cluster with two verifiers: the lane of a model is one for all of them."""
+"""Providers that are slow, limited, down or out of quota, on a cluster with two verifiers: they share the rate limiter of a model."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.actors.local_cluster import LIMITS, until
 
 pytestmark = pytest.mark.server
 
-LANE = ProviderLimits(failure_threshold=4, cooldown_s=1.0, concurrency_max=4, grace_s=0.2, busy_retry_s=0.1)
+PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, concurrency_max=4, grace_s=0.2, busy_retry_s=0.1)
 WAITS = replace(LIMITS, verifier_faults_max=1_000, verifier_park_retry_s=3600.0)
 
 
@@ -35,7 +35,7 @@ async def model() -> AsyncIterator[ModelServer]:
         yield started
 
 
-def judged_by(model: ModelServer, name: str, limits: ProviderLimits = LANE) -> TieredVerifier:
+def judged_by(model: ModelServer, name: str, limits: ProviderLimits = PROVIDER_LIMITS) -> TieredVerifier:
     return TieredVerifier(l2=LLMVerifier.openai(model=name, base_url=model.base_url("openai"), limits=limits))
 
 
@@ -118,7 +118,7 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     model.script = lambda asked: Reply(status=500) if asked.model == "ill" and is_down[0] else Reply(verdict=PASS)
     cluster = await start(verifiers=2, shards=2, limits=WAITS)
     client = await cluster.client()
-    slow_to_close = replace(LANE, cooldown_s=3.0)
+    slow_to_close = replace(PROVIDER_LIMITS, cooldown_s=3.0)
     ill = client.host([draft()], judged_by(model, "ill", slow_to_close), failure_threshold=10)
     well = client.host([draft()], judged_by(model, "well"))
     waiting = [await client.submit(ill, f"ill{n}") for n in range(20)]
@@ -127,7 +127,7 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     for n in range(20):
         assert (await client.run(well, f"well{n}")).success
     # As many as two verifiers had under way when the fourth failed, and later a probe at a time.
-    assert models(model)["ill"] <= LANE.failure_threshold + 2 * LANE.concurrency_max + 3
+    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.concurrency_max + 3
     is_down[0] = False
     for run in waiting:
         result = await client.result(run)
@@ -157,17 +157,17 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, m
     quick = client.host([draft()], judged_by(model, "quick"))
     local = client.host([draft()], CallableVerifier(check, name="local"))
     stuck = [await client.submit(slow, f"slow{n}") for n in range(30)]
-    await until(lambda: models(model)["slow"] == LANE.concurrency_max, "the lane is full")
+    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.concurrency_max, "the limiter is full")
     for n in range(10):
         assert (await client.run(quick, f"quick{n}")).success
         assert (await client.run(local, f"local{n}")).success
-    assert models(model)["slow"] == LANE.concurrency_max
+    assert models(model)["slow"] == PROVIDER_LIMITS.concurrency_max
     gate.set()
     for run in stuck:
         assert (await client.result(run)).success
 
 
-async def test_a_lane_stays_shut_over_the_deaths_of_those_who_know_it(start: Start, model: ModelServer) -> None:
+async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(start: Start, model: ModelServer) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)
     client = await cluster.client()
@@ -181,7 +181,7 @@ async def test_a_lane_stays_shut_over_the_deaths_of_those_who_know_it(start: Sta
     assert len(model.asked) == 1  # who knows nothing asks the breakers before the provider
 
 
-async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_lane_for_ever(start: Start, model: ModelServer) -> None:
+async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(start: Start, model: ModelServer) -> None:
     gate = asyncio.Event()
 
     async def script(asked: Asked) -> Reply:
@@ -192,10 +192,10 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_lane_for_ev
         return Reply(verdict=PASS)
 
     model.script = script
-    lane = replace(LANE, probe_ttl_s=1.0)
+    provider_limits = replace(PROVIDER_LIMITS, probe_ttl_s=1.0)
     cluster = await start(verifiers=1, limits=replace(WAITS, verifier_hold_s=0.0))
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited", lane))
+    compiled = client.host([draft()], judged_by(model, "limited", provider_limits))
     run = await client.submit(compiled, "run")
     await until(lambda: len(model.asked) == 2, "the probe is under way")
     cluster.kill(cluster.verifiers[0])

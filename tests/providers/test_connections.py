@@ -1,4 +1,4 @@
-"""Clients are made once and leave nothing behind; lanes keep a slow, full or broken provider from everybody else."""
+"""Clients are made once and leave nothing behind; limiters keep a slow, full or broken provider from everybody else."""
 
 from __future__ import annotations
 
@@ -80,13 +80,13 @@ async def test_one_client_serves_all_verdicts_of_a_loop(server: ModelServer, pro
 
 
 @pytest.mark.parametrize("provider", ["openai", "bedrock"])
-async def test_a_lane_has_so_many_requests_under_way_and_the_others_wait_in_order(server: ModelServer, provider: str) -> None:
+async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order(server: ModelServer, provider: str) -> None:
     server.script = gate = Gate(provider)
     made = verifier(server, provider, limits=ProviderLimits(concurrency_max=3))
     asked = [asyncio.create_task(made.verify(request(f"output {n}"))) for n in range(8)]
     await until(lambda: gate.under_way == 3)
-    lane = next(iter(connections_here().lanes.values()))
-    await until(lambda: lane.waiting == 5)
+    limiter = next(iter(connections_here().rate_limiters.values()))
+    await until(lambda: limiter.waiting == 5)
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
     assert gate.most == 3
@@ -94,7 +94,7 @@ async def test_a_lane_has_so_many_requests_under_way_and_the_others_wait_in_orde
     assert sorted(order[:3]) == [0, 1, 2]
 
 
-async def test_a_lane_that_is_full_refuses_and_says_when_to_come_back(server: ModelServer) -> None:
+async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server: ModelServer) -> None:
     server.script = gate = Gate("openai")
     made = verifier(server, "openai", limits=ProviderLimits(concurrency_max=1, waiting_max=1, busy_retry_s=7.0))
     asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
@@ -127,14 +127,14 @@ async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelSer
     first, second = (asyncio.create_task(made.verify(request())) for _ in range(2))
     await until(lambda: gate.under_way == 1)
     waiting = asyncio.create_task(made.verify(request()))
-    lane = next(iter(connections_here().lanes.values()))
-    await until(lambda: lane.waiting == 2)
+    limiter = next(iter(connections_here().rate_limiters.values()))
+    await until(lambda: limiter.waiting == 2)
     waiting.cancel()
     first.cancel()
     gate.opened.set()
     assert (await second).passed
-    await until(lambda: lane.under_way == 0)
-    assert lane.waiting == 0
+    await until(lambda: limiter.under_way == 0)
+    assert limiter.waiting == 0
 
 
 async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again(server: ModelServer) -> None:
@@ -143,11 +143,11 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     guard_process(guard)
     limits = ProviderLimits(failure_threshold=3, cooldown_s=30.0)
     made = verifier(server, "openai", limits=limits)
-    lane = made._config.lane
+    endpoint = made._config.endpoint
     server.script = lambda asked: Reply(status=500)
     kinds = [(await made.verify(request())).failure.kind for _ in range(5)]  # type: ignore[union-attr]
     assert kinds == [FaultKind.SERVER_ERROR] * 3 + [FaultKind.CLOSED] * 2
-    assert guard.state(lane, limits) is BreakerState.OPEN
+    assert guard.state(endpoint, limits) is BreakerState.OPEN
     assert (await verifier(server, "openai", model="another", limits=limits).verify(request())).failure.kind is FaultKind.SERVER_ERROR  # type: ignore[union-attr]
     now[0] += 31.0
     server.script = gate = Gate("openai")
@@ -158,7 +158,7 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     assert len(server.asked) == before + 1  # the others wait for what becomes of it
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
-    assert guard.state(lane, limits) is BreakerState.CLOSED
+    assert guard.state(endpoint, limits) is BreakerState.CLOSED
 
 
 async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(server: ModelServer) -> None:
@@ -169,7 +169,7 @@ async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(server: 
     for reply in (Reply(text="hm"), Reply(verdict=PASS, stop="length"), Reply(status=400), Reply(refusal="no")) * 2:
         server.script = lambda asked, reply=reply: reply
         assert not (await made.verify(request())).passed
-    assert guard.state(made._config.lane, limits) is BreakerState.CLOSED
+    assert guard.state(made._config.endpoint, limits) is BreakerState.CLOSED
 
 
 async def test_after_a_pause_requests_come_back_slowly(server: ModelServer) -> None:
@@ -180,10 +180,10 @@ async def test_after_a_pause_requests_come_back_slowly(server: ModelServer) -> N
     await made.verify(request())
     now[0] += 61.0
     server.script = lambda asked: Reply(verdict=PASS)
-    lane = next(iter(connections_here().lanes.values()))
+    limiter = next(iter(connections_here().rate_limiters.values()))
     windows = []
     for _ in range(4):
-        windows.append(lane.window)
+        windows.append(limiter.window)
         assert (await made.verify(request())).passed
     assert windows == [1, 2, 4, 8]
 

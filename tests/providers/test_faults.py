@@ -126,7 +126,7 @@ async def failure_of(server: ModelServer, provider: str, reply: Reply, **options
 async def test_every_error_of_a_provider_is_one_kind_of_fault_and_is_not_sent_again(server: ModelServer, provider: str) -> None:
     for number, (reply, kind) in enumerate(ERRORS[provider]):
         before = len(server.asked)
-        failure = await failure_of(server, provider, reply, model=f"{provider}-model-{number}")  # a lane of its own
+        failure = await failure_of(server, provider, reply, model=f"{provider}-model-{number}")  # a limiter of its own
         assert (failure.kind, failure.status) == (kind, reply.status), (reply, failure)
         assert failure.source.startswith(f"{provider}:{provider}-model-{number}@")
         assert len(server.asked) == before + 1

@@ -188,14 +188,14 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_go
     provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, concurrency_max=1)
     limits = Limits(verifier_retry_delay_s=0.001, verifier_faults_max=1_000)
     down = Steps()
-    lane = verifier(server, "openai")._config.lane
+    endpoint = verifier(server, "openai")._config.endpoint
     async with (
         down.coordinator(server, limits=limits, provider_limits=provider_limits) as ill,
         Steps().coordinator(server, "anthropic") as well,
     ):
         waiting = asyncio.gather(*(ill.run(Task("t", id=f"down{n}")) for n in range(20)))
         async with asyncio.timeout(30):
-            while guard.state(lane, provider_limits) is BreakerState.CLOSED:
+            while guard.state(endpoint, provider_limits) is BreakerState.CLOSED:
                 await asyncio.sleep(0.005)
         assert all(result.success for result in await asyncio.gather(*(well.run(Task("t", id=f"up{n}")) for n in range(20))))
         assert sum(one.provider == "openai" for one in server.asked) == 5  # all runs together
@@ -205,4 +205,4 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_go
             results = await waiting
     assert all(result.success for result in results)
     assert down.ran == [0] * 20
-    assert guard.state(lane, provider_limits) is BreakerState.CLOSED
+    assert guard.state(endpoint, provider_limits) is BreakerState.CLOSED

@@ -10,12 +10,9 @@ import pytest
 
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.providers import DEFAULT_MODELS, PROVIDERS
-from agentraft_ray.providers.completion import StopReason
-from agentraft_ray.providers.faults import fault_of_raise, fault_of_status
-from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking, adapted, manner_of
+from agentraft_ray.providers.base import VERDICT_SCHEMA, ProviderConfig, StopReason, fault_of_raise, fault_of_status
+from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking, adapted, traits_of
 from agentraft_ray.providers.openai import OpenAIClient
-from agentraft_ray.providers.settings import ProviderConfig
-from agentraft_ray.providers.verdict_schema import VERDICT_SCHEMA
 from agentraft_ray.retry_after import duration_s, retry_after_s
 from agentraft_ray.taxonomy import Advice, FaultKind, VerifierFault
 from agentraft_ray.verifier.parse import parse_reply
@@ -111,7 +108,7 @@ def test_the_schema_asks_for_what_the_parser_demands() -> None:
 def test_every_provider_has_a_default_model_that_is_held_to_a_schema() -> None:
     assert set(DEFAULT_MODELS) == set(PROVIDERS)
     for provider, model in DEFAULT_MODELS.items():
-        assert manner_of(provider, model).mechanism is Mechanism.SCHEMA
+        assert traits_of(provider, model).mechanism is Mechanism.SCHEMA
 
 
 FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
@@ -143,9 +140,9 @@ def test_what_a_400_speaks_of_is_left_out(provider: str, said: str, changed: dic
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
 def test_whatever_a_server_says_it_comes_to_an_end(provider: str) -> None:
     said = "temperature thinking response_format tool system max_completion_tokens"
-    manner, steps = manner_of(provider, DEFAULT_MODELS[provider]), 0
-    seen = [manner]
-    while (other := adapted(provider, manner, said)) is not None and other not in seen and steps < 20:
-        manner, steps = other, steps + 1
+    traits, steps = traits_of(provider, DEFAULT_MODELS[provider]), 0
+    seen = [traits]
+    while (other := adapted(provider, traits, said)) is not None and other not in seen and steps < 20:
+        traits, steps = other, steps + 1
         seen.append(other)
     assert steps < 10

@@ -61,7 +61,7 @@ class HTTPEngine:
         self._limits = limits or ProviderLimits()
 
     @property
-    def lane(self) -> str:
+    def endpoint(self) -> str:
         """The name of its rate limiter."""
         return f"vllm:{self._name}@{self.where}"
 
@@ -78,14 +78,14 @@ class HTTPEngine:
             try:
                 client = await connections.client(("vllm", self._base, self._api_key), self._open)
             except Exception as error:  # noqa: BLE001 - the boundary to the HTTP package
-                return VerifierFault(FaultKind.UNAVAILABLE, brief(error), self.lane)
+                return VerifierFault(FaultKind.UNAVAILABLE, brief(error), self.endpoint)
             assert isinstance(client, _Client)
 
             async def send(timeout_s: float) -> Scores | VerifierFault:
                 return await self._send(client, texts, timeout_s)
 
-            lane = connections.lane(self.lane, self._limits)
-            return await lane.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
+            limiter = connections.rate_limiter(self.endpoint, self._limits)
+            return await limiter.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
 
     async def _open(self) -> _Client:
         if self.missing():
@@ -94,7 +94,7 @@ class HTTPEngine:
         return _Client(self._base, self._api_key, self._limits.connect_timeout_s)
 
     async def _send(self, client: _Client, texts: Sequence[str], timeout_s: float) -> Scores | VerifierFault:
-        from agentraft_ray.providers.faults import fault_of_raise, fault_of_status  # noqa: PLC0415 - it imports all providers
+        from agentraft_ray.providers.base import fault_of_raise, fault_of_status  # noqa: PLC0415 - it imports all providers
 
         try:
             if self._settings.mode == "classify":
@@ -103,16 +103,16 @@ class HTTPEngine:
             else:
                 answers = await _together([client.post("/v1/chat/completions", self._chat_body(text), timeout_s) for text in texts])
         except Exception as error:  # noqa: BLE001 - the boundary to the HTTP package
-            return fault_of_raise(error, self.lane)
+            return fault_of_raise(error, self.endpoint)
         for status, said in answers:
             if status != 200:
-                return fault_of_status(status, _message(said), self.lane, {})
+                return fault_of_status(status, _message(said), self.endpoint, {})
         try:
             if self._settings.mode == "classify":
                 return self._classified(answers[0][1])
             return self._chosen([said for _, said in answers])
         except (LookupError, TypeError, ValueError, AttributeError) as problem:
-            return VerifierFault(FaultKind.MALFORMED, f"the server's answer has no scores: {brief(problem)}", self.lane)
+            return VerifierFault(FaultKind.MALFORMED, f"the server's answer has no scores: {brief(problem)}", self.endpoint)
 
     def _classify_body(self, texts: Sequence[str]) -> dict[str, Any]:
         return {"model": self._name, "input": list(texts)}  # nothing is cut off: a server refuses what it cannot read as a whole

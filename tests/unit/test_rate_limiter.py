@@ -9,11 +9,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.completion import Completion
+from agentraft_ray.providers.base import Completion, fault_of_status
+from agentraft_ray.providers.bedrock import BoundedThreads
 from agentraft_ray.providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
-from agentraft_ray.providers.faults import fault_of_status
-from agentraft_ray.providers.lanes import Outcome, RateLimiter
-from agentraft_ray.providers.threads import BoundedThreads
+from agentraft_ray.providers.rate_limiter import Outcome, RateLimiter
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 Answer = Completion | VerifierFault
@@ -29,13 +28,13 @@ class Guard:
         self.outcomes: list[Outcome] = []
         self.shuts: list[float] = []
 
-    async def enter(self, lane: str, limits: ProviderLimits) -> object | float:
+    async def enter(self, limiter: str, limits: ProviderLimits) -> object | float:
         return self.answers.pop(0) if self.answers else "leave"
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         self.outcomes.append(outcome)
 
-    def shut(self, lane: str, limits: ProviderLimits, for_s: float) -> None:
+    def shut(self, limiter: str, limits: ProviderLimits, for_s: float) -> None:
         self.shuts.append(for_s)
 
 
@@ -69,12 +68,12 @@ async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(kin
     assert bool(guard.shuts) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
 
 
-async def test_a_time_that_is_named_shuts_the_lane_and_an_overload_without_one_does_not() -> None:
-    guard, lane = Guard(), RateLimiter("p:m", LIMITS)
-    answer = await lane.ask(guard, sending(fault(FaultKind.OVERLOADED, 7.0)), 5.0)
+async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_one_does_not() -> None:
+    guard, limiter = Guard(), RateLimiter("p:m", LIMITS)
+    answer = await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED, 7.0)), 5.0)
     assert (answer, guard.shuts) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
-    await lane.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
-    quota = await lane.ask(guard, sending(fault(FaultKind.QUOTA)), 5.0)
+    await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
+    quota = await limiter.ask(guard, sending(fault(FaultKind.QUOTA)), 5.0)
     assert guard.shuts == [7.0, LIMITS.quota_pause_s]
     assert isinstance(quota, VerifierFault)
     assert quota.retry_after_s == LIMITS.quota_pause_s
@@ -82,29 +81,29 @@ async def test_a_time_that_is_named_shuts_the_lane_and_an_overload_without_one_d
 
 @pytest.mark.parametrize("named", ["0", "Wed, 21 Oct 2015 07:28:00 GMT"])
 async def test_a_time_that_has_come_already_is_none(named: str) -> None:
-    guard, lane = Guard(), RateLimiter("p:m", LIMITS)
+    guard, limiter = Guard(), RateLimiter("p:m", LIMITS)
     for _ in range(2):
-        await lane.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0)
+        await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0)
     assert guard.shuts == [LIMITS.rate_limit_pause_s, 2 * LIMITS.rate_limit_pause_s]
-    overloaded = await lane.ask(guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0)
+    overloaded = await limiter.ask(guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0)
     assert isinstance(overloaded, VerifierFault)
     assert overloaded.retry_after_s is None
 
 
 @pytest.mark.parametrize("longest_s", [10.0, 1e6])
 async def test_no_time_that_is_named_is_longer_than_the_limits_allow(longest_s: float) -> None:
-    guard, lane = Guard(), RateLimiter("p:m", ProviderLimits(retry_after_s_max=longest_s))
-    answer = await lane.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
+    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits(retry_after_s_max=longest_s))
+    answer = await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
 
 
-async def test_a_lane_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> None:
+async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> None:
     assert await RateLimiter("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
-    lane, gate, guard = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event(), Guard()
-    first = asyncio.create_task(lane.ask(guard, sending(DONE, gate), 5.0))
+    limiter, gate, guard = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event(), Guard()
+    first = asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
-    behind = [asyncio.create_task(lane.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
+    behind = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
     await asyncio.sleep(0)
     guard.answers = [60.0]
     gate.set()
@@ -113,15 +112,15 @@ async def test_a_lane_that_opens_within_the_grace_is_waited_for_and_one_that_doe
         refused = await one
         assert isinstance(refused, VerifierFault)
         assert (refused.kind, refused.retry_after_s) == (FaultKind.CLOSED, 60.0)
-    assert (lane.under_way, lane.waiting, guard.outcomes) == (0, 0, ["success"])
+    assert (limiter.under_way, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
 
 
 async def test_whoever_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
-    lane, gate, guard = RateLimiter("p:m", LIMITS), asyncio.Event(), Guard()
-    asked = [asyncio.create_task(lane.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
+    limiter, gate, guard = RateLimiter("p:m", LIMITS), asyncio.Event(), Guard()
+    asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)
-    assert (lane.under_way, lane.waiting) == (2, 3)
-    full = await lane.ask(guard, sending(DONE), 5.0)
+    assert (limiter.under_way, limiter.waiting) == (2, 3)
+    full = await limiter.ask(guard, sending(DONE), 5.0)
     assert isinstance(full, VerifierFault)
     assert full.kind is FaultKind.BUSY
     asked[0].cancel()
@@ -130,17 +129,17 @@ async def test_whoever_is_cancelled_in_any_state_leaves_nothing_behind() -> None
     gate.set()
     results = await asyncio.gather(*asked, return_exceptions=True)
     assert [result is DONE for result in results] == [False, True, False, True, True]
-    assert (lane.under_way, lane.waiting) == (0, 0)
+    assert (limiter.under_way, limiter.waiting) == (0, 0)
     assert guard.outcomes.count("success") == 3
 
 
 async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() -> None:
-    lane, gate = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event()
-    first = asyncio.create_task(lane.ask(Guard(), sending(DONE, gate), 5.0))
+    limiter, gate = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event()
+    first = asyncio.create_task(limiter.ask(Guard(), sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
-    late = await lane.ask(Guard(), sending(DONE), 0.01)
+    late = await limiter.ask(Guard(), sending(DONE), 0.01)
     assert isinstance(late, VerifierFault)
-    assert (late.kind, lane.waiting) == (FaultKind.BUSY, 0)
+    assert (late.kind, limiter.waiting) == (FaultKind.BUSY, 0)
     gate.set()
     await first
 

@@ -1,8 +1,4 @@
-"""Rate limiters: one per provider and model. What bounds, paces and guards the requests to one model, so that none is in another's way.
-
-A request that finds its breaker open, or no free slot, is answered by a fault at once or within its time; nothing is sent for it. So a
-provider that is down, slow or out of quota holds neither threads nor the room of others.
-"""
+"""Rate limiters, one per provider and model. Each bounds and paces the requests to its model, so that a slow model delays no other."""
 
 from __future__ import annotations
 
@@ -26,13 +22,13 @@ _SHUTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADE
 class EndpointGuard(Protocol):
     """Decides whether a rate limiter may send requests: the breakers of this process, or those of its cluster."""
 
-    async def enter(self, lane: str, limits: ProviderLimits) -> object | float:
+    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """A permit for one request, to be returned; or a float: the seconds until it makes sense to ask again."""
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         """The outcome: "success" (the provider answered, whatever it said), "failure" or "released" (unknown)."""
 
-    def shut(self, lane: str, limits: ProviderLimits, for_s: float) -> None:
+    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """The provider asks for a pause of so long; after it, one request tries."""
 
 
@@ -42,17 +38,17 @@ class LocalGuard:
     def __init__(self) -> None:
         self._shut_until: dict[str, float] = {}
 
-    async def enter(self, lane: str, limits: ProviderLimits) -> object | float:
+    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """See `EndpointGuard`."""
-        left_s = self._shut_until.get(lane, 0.0) - asyncio.get_running_loop().time()
-        return left_s if left_s > 0 else lane
+        left_s = self._shut_until.get(endpoint, 0.0) - asyncio.get_running_loop().time()
+        return left_s if left_s > 0 else endpoint
 
     def leave(self, leave: object, outcome: Outcome) -> None:
         """See `EndpointGuard`."""
 
-    def shut(self, lane: str, limits: ProviderLimits, for_s: float) -> None:
+    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `EndpointGuard`."""
-        self._shut_until[lane] = asyncio.get_running_loop().time() + for_s
+        self._shut_until[endpoint] = asyncio.get_running_loop().time() + for_s
 
 
 class RateLimiter:
