@@ -32,8 +32,7 @@ from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.verifier.base import Spending, VerifyInput
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 __all__ = ["ClusterEngines", "VerifierActor", "VerifierSettings"]
 
@@ -42,7 +41,7 @@ _SOURCE = "vllm"
 
 
 class ClusterEngines:
-    """See `verifier.engine.port.Engines`. Belongs to one event loop. `client` names this life of its process; each model has `count`
+    """See `verifier.vllm.settings.Engines`. Belongs to one event loop. `client` names this life of its process; each model has `count`
     engine actors, which share its requests. A request whose engine is lost is sent again: scoring has no effects."""
 
     def __init__(self, client: str, deployment: str, count: int, peer: Callable[[str], Peer], timings: Timings | None = None) -> None:

@@ -1,6 +1,6 @@
 """The engine actor: one vLLM engine for every verifier of the cluster that asks its model. It judges nothing; it gives scores.
 
-The engine is a child of this process (`verifier.engine.process`) and ends with it; when the engine dies, this process ends, and restarts
+The engine is a child of this process (`verifier.vllm.process`) and ends with it; when the engine dies, this process ends, and restarts
 with a new one.
 """
 
@@ -20,9 +20,8 @@ from agentraft_ray.actors.hosting import LongPollActor, Request
 from agentraft_ray.actors.rpc.messages import EngineState, Reply, Score, Scored, decode, encode
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.process import EngineProcess
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.process import EngineProcess
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 __all__ = ["VLLMSettings", "VLLMVerifierActor"]
 

@@ -213,7 +213,7 @@ def _tell_missing(verifiers: Iterable[Verifier]) -> None:
 
 def default_verifier() -> Verifier:
     """The default verifier: rules, then the model that the environment names."""
-    from agentraft_ray.verifier.detection import detect  # noqa: PLC0415 - providers are needed only without a chosen verifier
+    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - providers are needed only without a chosen verifier
 
     return TieredVerifier(l1=RulesVerifier(), l2=detect(os.environ))
 

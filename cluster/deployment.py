@@ -40,7 +40,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Step
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.telemetry.metrics import RESTARTS
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = ["Deployment", "EngineActors", "shard_settings", "wanted_in"]
 

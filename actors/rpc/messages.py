@@ -13,7 +13,7 @@ import msgspec
 from agentraft_ray.protocol.messages import RunStep, SpeculationReturned, StepAsked, StepRaised, StepReturned, VerdictReturned, Verify
 from agentraft_ray.protocol.records import TaskRecord
 from agentraft_ray.taxonomy import VerifierFault
-from agentraft_ray.verifier.engine.port import Scores
+from agentraft_ray.verifier.vllm.settings import Scores
 
 __all__ = [
     "Answered",
@@ -67,7 +67,7 @@ class VerdictRequest(_Message, frozen=True):
 
 
 class Score(_Message, frozen=True):
-    """Score texts with the model of the engine that this is sent to; see `verifier.engine.port`. `definition` is of no use here."""
+    """Score texts with the model of the engine that this is sent to; see `verifier.vllm.settings`. `definition` is of no use here."""
 
     ticket: int
     texts: list[str]

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from agentraft_ray.errors import CallFailed, InvalidConfig
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.verifier.prices import usd_of
-from agentraft_ray.verifier.rendering import compact
+from agentraft_ray.verifier.prompt import compact
 
 __all__ = [
     "Prompt",

@@ -27,7 +27,7 @@ from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, pro
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.values.annotations import classes_within
-from agentraft_ray.verifier.rendering import compact
+from agentraft_ray.verifier.prompt import compact
 
 __all__ = ["langgraph"]
 

@@ -18,7 +18,7 @@ from pydantic_core import to_jsonable_python
 
 from agentraft_ray.agents.adapter import Prompt, book, correction, prompt_of, recorded, step_function
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.verifier.rendering import compact
+from agentraft_ray.verifier.prompt import compact
 
 __all__ = ["llama_index"]
 

@@ -23,7 +23,7 @@ from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunCont
 
 from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, prompt_of, recorded, running_step, step_function
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.verifier.rendering import compact
+from agentraft_ray.verifier.prompt import compact
 
 __all__ = ["pydantic_ai"]
 

@@ -22,8 +22,8 @@ from agentraft_ray.runtime.sanitize import checked_verdict
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.engine.settings import EngineSettings
-from agentraft_ray.verifier.step_verifier import StepVerifier
+from agentraft_ray.verifier.composite import StepVerifier
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = ["ROLLBACK_DEPTH", "CompiledPipeline", "Program", "RunSettings", "budget_spec", "compile_pipeline", "plan_of_pipeline"]
 

@@ -45,8 +45,7 @@ from agentraft_ray.runtime.child_runs import child_id
 from agentraft_ray.runtime.outputs import PastType
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
-from agentraft_ray.verifier.asking import ask
-from agentraft_ray.verifier.base import Verifier, VerifyInput
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
 __all__ = ["AttemptOver", "Recorder", "StepCalls"]
 

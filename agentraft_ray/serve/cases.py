@@ -9,9 +9,8 @@ from pathlib import Path
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.serve.problems import Refusal
 from agentraft_ray.serve.requests import Label
-from agentraft_ray.verifier.calibration.cases import LabelledCase, cases_in
-from agentraft_ray.verifier.calibration.labelling import is_in_doubt, keep_label
-from agentraft_ray.verifier.rendering import compact, request_text
+from agentraft_ray.verifier.calibration.cases import LabelledCase, cases_in, is_in_doubt, keep_label
+from agentraft_ray.verifier.prompt import compact, request_text
 from agentraft_ray.verifier.untrusted_text import coded, written_out
 
 __all__ = ["CasePage", "CaseView", "doubtful", "label"]

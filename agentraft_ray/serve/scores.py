@@ -8,7 +8,7 @@ from pathlib import Path
 
 from agentraft_ray.ledger import VerifierScore
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.proportion import Proportion
+from agentraft_ray.verifier.calibration.measurement import Proportion
 
 __all__ = ["MeasuredScore", "ShareView", "calibrations_of", "measured_scores"]
 

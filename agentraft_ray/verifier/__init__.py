@@ -9,46 +9,38 @@ from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
-    from agentraft_ray.verifier.cached import CachedVerifier
-    from agentraft_ray.verifier.calibration import Calibration, LabelledCase, read_cases
+    from agentraft_ray.verifier.calibration import Calibration, LabelledCase, Proportion, read_cases
     from agentraft_ray.verifier.callable import CallableVerifier
     from agentraft_ray.verifier.completeness import CompletenessVerifier
-    from agentraft_ray.verifier.detection import detect
+    from agentraft_ray.verifier.composite import AllOf, CachedVerifier, HedgedVerifier, QuorumVerifier
     from agentraft_ray.verifier.entailment import EntailmentVerifier
     from agentraft_ray.verifier.fitted import FittedVerifier
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
-    from agentraft_ray.verifier.hedged import HedgedVerifier
-    from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier
+    from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
     from agentraft_ray.verifier.prices import Price
     from agentraft_ray.verifier.prompt import PROMPT_VERSION
-    from agentraft_ray.verifier.proportion import Proportion
-    from agentraft_ray.verifier.quorum import AllOf, QuorumVerifier
     from agentraft_ray.verifier.recompute import NOT_COMPUTABLE, RecomputeVerifier
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
     from agentraft_ray.verifier.tiered import TieredVerifier
-    from agentraft_ray.verifier.vllm import VLLMVerifier
+    from agentraft_ray.verifier.vllm.verifier import VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
         {
             "base": "Spending Verifier VerifyInput",
-            "cached": "CachedVerifier",
-            "calibration": "Calibration LabelledCase read_cases",
+            "calibration": "Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completeness": "CompletenessVerifier",
-            "detection": "detect",
+            "composite": "AllOf CachedVerifier HedgedVerifier QuorumVerifier",
             "entailment": "EntailmentVerifier",
             "fitted": "FittedVerifier",
             "grounding": "GroundingVerifier given_to",
-            "hedged": "HedgedVerifier",
-            "llm": "DEFAULT_MODELS Completion LLMVerifier",
+            "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
             "prices": "Price",
             "prompt": "PROMPT_VERSION",
-            "proportion": "Proportion",
-            "quorum": "AllOf QuorumVerifier",
             "recompute": "NOT_COMPUTABLE RecomputeVerifier",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",

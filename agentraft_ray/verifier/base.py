@@ -1,4 +1,4 @@
-"""The verifier port: the request to a verifier, its answer, the cost of a verdict, and what the runtime may ask of it."""
+"""The verifier port: `Verifier`, its request and the cost of a verdict. `ask` calls a verifier and turns its exceptions into faults."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import contextvars
 import functools
 import inspect
 import logging
+import time
+import unicodedata
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
@@ -18,27 +20,34 @@ from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import Criticality, Step, Task
-from agentraft_ray.taxonomy import FREE, Allowance, Cost, VerificationResult, VerifierFault
-from agentraft_ray.tracebacks import text_of
-from agentraft_ray.verifier.content import fields_of, is_empty
+from agentraft_ray.taxonomy import FREE, Allowance, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.tracebacks import described, text_of
+from agentraft_ray.verifier.content import fields_of
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.engine.settings import EngineSettings
+    from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = [
+    "GIVEN",
     "Measured",
-    "PaidCall",
+    "PendingVerdict",
     "Spending",
     "VerificationResult",
     "Verifier",
     "VerifyInput",
     "answer_of",
+    "ask",
+    "ask_now",
     "billed",
     "fault",
+    "flaw_of",
+    "is_empty",
     "is_long",
     "listed",
     "read_in_time",
+    "rest_of",
     "settable",
+    "stop",
 ]
 
 _log = logging.getLogger("agentraft_ray")
@@ -300,6 +309,22 @@ async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[
         return VerificationResult.abstain(f"the output is too long to be read within {deadline_s:.3g} s", verifier=verifier.name)
 
 
+def is_empty(output: Any) -> bool:
+    """Whether there is nothing in `output`: None, blank text or bytes, an empty container. Numbers and booleans say something."""
+    if isinstance(output, str):
+        return not output[:1].isalnum() and _is_blank(output)
+    if isinstance(output, (bytes, bytearray)):
+        return not output.strip()
+    if output is None:
+        return True
+    return isinstance(output, (Mapping, list, tuple, Set)) and len(output) == 0
+
+
+def _is_blank(text: str) -> bool:
+    # Zero-width and other format characters are neither seen nor `isspace`.
+    return all(char.isspace() or unicodedata.category(char) in ("Cf", "Cc") for char in text)
+
+
 def is_long(output: Any) -> bool:
     """Whether rules may take more than a moment to read it."""
     size, waiting = 0, [output]
@@ -407,3 +432,119 @@ class Verifier(ABC):
     def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
         """The calibrations of all models that may decide about a step of this criticality; None for one that has none."""
         return (None,) if self.uses_model(criticality) else ()
+
+
+_REASON_CHARS_MAX = 500
+_SECONDS_BOOKED_MIN = 0.001
+
+GIVEN = (VerdictKind.PASS, VerdictKind.REJECT)
+"""Verdicts that say something about the output."""
+
+
+async def ask(verifier: Verifier, request: VerifyInput, *, bounded: bool = True) -> VerificationResult:
+    """The verdict of `verifier`, with its name and its wall time; an exception, a time-out or a missing verdict is a FAULT.
+
+    `request.deadline_s` bounds the call unless `bounded` is False, which saves fixed rules the timer. Only a cancellation from
+    outside comes through. The verdict's cost is what it says, or else what was paid within its part of `request.spending`. Less than
+    a millisecond of wall time is not booked, so that shared verdicts stay shared.
+    """
+    started = time.perf_counter()
+    if bounded:
+        request = replace(request, spending=request.spending.part())
+    try:
+        verdict = await (verifier.verify(request) if request.deadline_s is None or not bounded else _in_time(verifier, request))
+        verdict = _usable(verifier, verdict)
+        verdict = billed(verdict, request.spending)
+    except Exception as problem:  # noqa: BLE001 - the boundary: a verifier may be anybody's code
+        verdict = _broken(verifier, problem, request)
+    if not verdict.verifier:
+        verdict = verdict.by(verifier.name)
+    seconds = time.perf_counter() - started
+    if seconds >= _SECONDS_BOOKED_MIN and verdict.cost.seconds == 0.0:
+        verdict = replace(verdict, cost=verdict.cost + Cost(0, 0.0, seconds))
+    return verdict
+
+
+def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | None:
+    """As `ask`, where the verifier answers at once; None where it must be waited for. No timer, no task: fixed rules need neither."""
+    if is_long(request.output):
+        return None
+    try:
+        verdict = verifier.verify_now(request)
+        if verdict is None:
+            return None
+        verdict = _usable(verifier, verdict)
+    except Exception as problem:  # noqa: BLE001 - the boundary: a verifier may be anybody's code
+        verdict = _broken(verifier, problem, request)
+    return verdict if verdict.verifier else verdict.by(verifier.name)
+
+
+def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:
+    return fault(problem, f"{verifier.name} raised {described(problem, _REASON_CHARS_MAX)}", verifier.name, request.spending)
+
+
+def rest_of(request: VerifyInput, started: float) -> VerifyInput:
+    """The request with the time that is left, having `started` at that time of the monotonic clock."""
+    if request.deadline_s is None:
+        return request
+    return replace(request, deadline_s=max(0.0, request.deadline_s - (time.monotonic() - started)))
+
+
+class PendingVerdict:
+    """A verifier in a separate task, for callers that ask several and cancel some. `task` gives its verdict."""
+
+    def __init__(self, verifier: Verifier, request: VerifyInput) -> None:
+        self._part = request.spending.part()
+        self._may_pay = verifier.uses_model(request.step.criticality)
+        self._started = time.perf_counter()
+        self.task = asyncio.create_task(ask(verifier, replace(request, spending=self._part)))
+
+    @property
+    def verdict(self) -> VerificationResult | None:
+        """What it has said; None while it has not, and where it was cancelled."""
+        return self.task.result() if self.task.done() and not self.task.cancelled() else None
+
+    def cost(self) -> Cost:
+        """What it has cost, also if it was cancelled. The cost of a model that does not pay within `spending` is then unknown."""
+        if self.verdict is not None:
+            return self.verdict.cost
+        used = self._part.so_far()
+        if used == FREE and self._may_pay:
+            used = Cost(0, None, 0.0)
+        return used if used == FREE else used + Cost(0, 0.0, time.perf_counter() - self._started)
+
+
+async def stop(asked: Sequence[PendingVerdict]) -> None:
+    """Cancel those that are still running, and wait until they have ended."""
+    tasks = [one.task for one in asked if not one.task.done()]
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def flaw_of(verdict: object) -> str | None:
+    """What makes `verdict` unusable (not a VerificationResult, it contradicts itself, a confidence outside [0, 1]), or None."""
+    if not isinstance(verdict, VerificationResult):
+        return f"{type(verdict).__name__}, not a VerificationResult"
+    if verdict.passed != (verdict.kind is VerdictKind.PASS) or (verdict.passed and verdict.error_type is not ErrorType.NONE):
+        return f"a verdict that contradicts itself: passed={verdict.passed}, kind={verdict.kind}, error_type={verdict.error_type}"
+    if not 0.0 <= verdict.confidence <= 1.0:
+        return f"a confidence of {verdict.confidence}, which is not in [0, 1]"
+    return None
+
+
+def _usable(verifier: Verifier, verdict: VerificationResult) -> VerificationResult:
+    """The verdict, or the fault that says what makes it none."""
+    flaw = flaw_of(verdict)
+    return VerificationResult.fault(f"{verifier.name} returned {flaw}") if flaw else verdict
+
+
+async def _in_time(verifier: Verifier, request: VerifyInput) -> VerificationResult:
+    try:
+        async with asyncio.timeout(request.deadline_s) as timer:
+            return await verifier.verify(request)
+    except TimeoutError:
+        if not timer.expired():
+            raise
+        why = f"{verifier.name} did not answer within {request.deadline_s:.3g} s"
+        return VerificationResult.fault(why, failure=VerifierFault(FaultKind.TIMEOUT, why, verifier.name))

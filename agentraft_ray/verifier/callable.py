@@ -9,8 +9,7 @@ from agentraft_ray.blocking import in_thread, is_async
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.asking import answer_of
-from agentraft_ray.verifier.base import Verifier, VerifyInput, listed, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, settable
 
 __all__ = ["CallableVerifier", "verdict_of"]
 

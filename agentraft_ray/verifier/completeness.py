@@ -10,9 +10,8 @@ from typing import Any
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.asking import answer_of
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
-from agentraft_ray.verifier.content import fields_of, is_empty, normalised, render, structured
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, settable
+from agentraft_ray.verifier.content import fields_of, normalised, render, structured
 from agentraft_ray.verifier.mentions import for_any_size, mentions
 from agentraft_ray.verifier.sources import Sources
 

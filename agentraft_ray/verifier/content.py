@@ -1,4 +1,4 @@
-"""The contents of an output of any type: its leaves with their places, its text, whether it is empty. Pure functions."""
+"""The contents of an output of any type: its leaves with their places, its text, and long text in pieces. Pure functions."""
 
 from __future__ import annotations
 
@@ -13,26 +13,22 @@ import msgspec
 
 from agentraft_ray.values.instances import json_like
 
-__all__ = ["composed", "data_of", "fields_of", "is_empty", "leaves", "normalised", "plain", "render", "strict_json", "structured"]
+__all__ = [
+    "composed",
+    "data_of",
+    "fields_of",
+    "leaves",
+    "normalised",
+    "pieces",
+    "plain",
+    "render",
+    "strict_json",
+    "structured",
+    "windows",
+]
 
 _QUOTES = str.maketrans({"“": '"', "”": '"', "„": '"', "«": '"', "»": '"', "‘": "'", "’": "'", "‚": "'", "‐": "-", "‑": "-"})
 _HYPHENS = str.maketrans("‐‑", "--")
-
-
-def is_empty(output: Any) -> bool:
-    """Whether there is nothing in `output`: None, blank text or bytes, an empty container. Numbers and booleans say something."""
-    if isinstance(output, str):
-        return not output[:1].isalnum() and _is_blank(output)
-    if isinstance(output, (bytes, bytearray)):
-        return not output.strip()
-    if output is None:
-        return True
-    return isinstance(output, (Mapping, list, tuple, Set)) and len(output) == 0
-
-
-def _is_blank(text: str) -> bool:
-    # Zero-width and other format characters are neither seen nor `isspace`.
-    return all(char.isspace() or unicodedata.category(char) in ("Cf", "Cc") for char in text)
 
 
 def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
@@ -210,3 +206,36 @@ def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) < len(pairs):
         raise ValueError("an object has the same key twice")
     return found
+
+
+_BREAKS = ("\n\n", "\n", " ")
+_PIECE_CHARS = 20_000  # a regular expression reads so much in milliseconds, and lets no other thread run meanwhile
+
+
+def windows(text: str, size: int, overlap: int) -> Iterator[str]:
+    """Pieces of at most `size` characters that cover `text`; each repeats up to `overlap` characters of the one before.
+
+    Cut at a paragraph, line or word if there is one in the last quarter. Requires ``0 <= overlap < size // 2``.
+    """
+    start = 0
+    while len(text) - start > size:
+        end = _cut(text, start + size - size // 4, start + size)
+        yield text[start:end]
+        start = end - overlap
+    yield text[start:]
+
+
+def pieces(text: str) -> Iterator[tuple[int, str]]:
+    """(where it starts, piece) of all of `text`, for a search in a thread beside an event loop."""
+    start = 0
+    for piece in windows(text, _PIECE_CHARS, 0):
+        yield start, piece
+        start += len(piece)
+
+
+def _cut(text: str, earliest: int, latest: int) -> int:
+    for mark in _BREAKS:
+        at = text.rfind(mark, earliest, latest)
+        if at >= 0:
+            return at + len(mark)
+    return latest

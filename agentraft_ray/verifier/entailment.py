@@ -16,13 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import Cost, ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.asking import ask
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, settable
 from agentraft_ray.verifier.content import leaves, render, structured
-from agentraft_ray.verifier.engine.served import digest_of_model
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.mentions import ANY_UNIT, Mention, decimal_mark_of, for_any_size, mentions
-from agentraft_ray.verifier.rendering import request_text
+from agentraft_ray.verifier.prompt import request_text
+from agentraft_ray.verifier.vllm.models import digest_of_model
 
 if TYPE_CHECKING:
     import numpy as np

@@ -21,10 +21,10 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
 from agentraft_ray.verifier.calibration import Calibration
+from agentraft_ray.verifier.calibration.measurement import Proportion
+from agentraft_ray.verifier.content import windows
 from agentraft_ray.verifier.entailment import ModelName, hint_about, missing_packages, passages, worst_claim
-from agentraft_ray.verifier.proportion import Proportion
-from agentraft_ray.verifier.rendering import compact, request_text
-from agentraft_ray.verifier.windows import windows
+from agentraft_ray.verifier.prompt import compact, request_text
 
 if TYPE_CHECKING:
     import numpy as np

@@ -15,9 +15,8 @@ from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.asking import answer_of
-from agentraft_ray.verifier.base import Verifier, VerifyInput, is_long, read_in_time, settable
-from agentraft_ray.verifier.content import composed, leaves, structured
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, read_in_time, settable
+from agentraft_ray.verifier.content import composed, leaves, pieces, structured
 from agentraft_ray.verifier.mentions import (
     Mention,
     decimal_mark_of,
@@ -31,7 +30,6 @@ from agentraft_ray.verifier.mentions import (
 )
 from agentraft_ray.verifier.sources import Sources
 from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
-from agentraft_ray.verifier.windows import pieces
 
 __all__ = ["GroundingVerifier", "given_to"]
 

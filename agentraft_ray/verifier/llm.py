@@ -6,7 +6,7 @@ import copy
 import json
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Self
 
 import msgspec
@@ -15,21 +15,30 @@ from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.providers import DEFAULT_MODELS, PROVIDERS, Completion, FoundModel, ProviderConfig, choose, complete, secrets_of
+from agentraft_ray.providers import (
+    DEFAULT_MODELS,
+    LOCAL,
+    PROVIDERS,
+    Completion,
+    FoundModel,
+    ProviderConfig,
+    choose,
+    complete,
+    find,
+    secrets_of,
+)
 from agentraft_ray.providers.models import traits_of
 from agentraft_ray.taxonomy import FREE, Advice, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.tracebacks import described
 from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, settable
-from agentraft_ray.verifier.billing import OWN_CALL, Billing
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.content import render
+from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
-from agentraft_ray.verifier.prices import PriceTable
+from agentraft_ray.verifier.prices import OWN_CALL, Billing, PriceTable
 from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, SYSTEM, Question, question, user_prompt
 from agentraft_ray.verifier.untrusted_text import visible
-from agentraft_ray.verifier.windows import windows
 
-__all__ = ["DEFAULT_MODELS", "CompleteFunction", "Completion", "LLMVerifier"]
+__all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
 CompleteFunction = Callable[[str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"]
 
@@ -296,3 +305,23 @@ class LLMVerifier(Verifier):
 
 def _cut(hint: str | None) -> str | None:
     return hint[:_TEXT_CHARS_MAX] if hint else None
+
+
+def detect(environ: Mapping[str, str]) -> Verifier | None:
+    """The model verifier that `environ` names or has credentials for, or None for rules only. No network.
+
+    ``AGENTRAFT_VERIFIER_PROVIDER`` forces a provider ("none": rules only; "local": a model of one's own under vLLM, which must be named),
+    ``AGENTRAFT_VERIFIER_MODEL`` the model. Otherwise the first one is taken whose credentials and package
+    are both there: Bedrock, OpenAI, Anthropic, Gemini. ``AGENTRAFT_USE_BEDROCK=1`` says that the machine has a role for Bedrock, which no
+    variable shows. If there are credentials but no package, a warning is given once per process and the answer is None: a verifier
+    that cannot be asked would let no step pass.
+
+    Raises VerifierUnavailable for a forced provider that is unknown, whose package is missing, or that has no credentials (except Bedrock,
+    whose credentials need not be in `environ`); InvalidConfig for a local model that is missing or incomplete.
+    """
+    found = find(environ)
+    if found is not None and found.provider == LOCAL:
+        from agentraft_ray.verifier.vllm.verifier import VLLMVerifier  # noqa: PLC0415 - only for a local model
+
+        return VLLMVerifier(found.model)
+    return None if found is None else LLMVerifier(provider=found.provider, model=found.model, region=found.region)

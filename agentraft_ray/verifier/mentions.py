@@ -11,8 +11,8 @@ from decimal import Context, Decimal, localcontext
 from functools import lru_cache, wraps
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
+from agentraft_ray.verifier.content import pieces
 from agentraft_ray.verifier.vocabulary import CURRENCIES, folded, vocabulary
-from agentraft_ray.verifier.windows import pieces
 
 __all__ = [
     "ANY_UNIT",

@@ -9,8 +9,7 @@ from typing import Any
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.asking import answer_of
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, settable
 from agentraft_ray.verifier.callable import verdict_of
 
 __all__ = ["MockVerifier"]

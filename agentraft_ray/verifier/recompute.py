@@ -17,8 +17,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.values.instances import json_like
-from agentraft_ray.verifier.asking import answer_of
-from agentraft_ray.verifier.base import Verifier, VerifyInput, listed, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, settable
 from agentraft_ray.verifier.content import fields_of, structured
 from agentraft_ray.verifier.mentions import mentions
 

@@ -1,8 +1,11 @@
-"""L1: fixed rules about the form of an output. On the hot path of every step, so one passing verdict is shared."""
+"""L1: fixed rules about the form of an output, and the signs of a missing result: error messages, error pages, refusals, leftovers of
+templates. The rules run for every step, so all passes share one verdict."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+import unicodedata
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -10,10 +13,195 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
-from agentraft_ray.verifier.content import render
-from agentraft_ray.verifier.failures import failure_in, is_no_value
+from agentraft_ray.verifier.content import leaves, pieces, render, structured
 
 __all__ = ["RulesVerifier"]
+
+_TRACEBACK = "Traceback (most recent call last)"
+_TRACEBACK_LINE = re.compile(
+    rf"(?:^|\n)[ \t>|]*(?:\w{{1,20}}: ?)?{re.escape(_TRACEBACK)}"
+    rf"|{re.escape(_TRACEBACK)}:(?:[ \t\r]*\n|(?:\\+[rn])+)\s*File "  # line ends are escaped in the text of JSON
+)
+
+# How programs begin when they report their own failure. Anchored: prose that mentions an error does not start like this.
+_REPORTED = re.compile(
+    r"\s*(?:"
+    r"(?i:(?:error|failure) (?:executing|calling|running|invoking|processing|parsing|while|during|from) [^\n:]{1,80}:\s)"
+    r"|ERROR:? +\d{3,5} \(\w{5}\)|(?:ORA|SQLSTATE)[-\[]\w{5}|npm ERR!|curl: \(\d+\)|make: \*\*\*"
+    r"|[\w./-]{1,60}: (?:[^\n:]{1,60}: ){0,3}(?i:command not found|no such file or directory|permission denied)\s*(?:\n|\Z)"
+    r"|[\w./-]{1,60}: (?:\d+|line \d+): [^\n:]{1,60}: not found|[a-z][\w./-]{0,60}: cannot (?:access|open|stat|find) ['\"/]"
+    r"|(?i:tool '[^'\n]{1,60}' failed|unknown tool: |MCP error -?\d+|failed to (?:fetch|call|load|reach|connect to) \S+: "
+    r"|permission denied \()"
+    r"|[\w./-]{1,60}: (?:can't open file|Error response from daemon)|Exception in thread \S|thread '[^'\n]{0,80}' panicked at"
+    r"|Segmentation fault\b|\[object Object\]\s*\Z"
+    r"|'[^'\n]{1,60}' is not recognized as |E: [A-Z]|[\w./-]{1,20}: command not found: |<\?xml [^>]*>\s*<Error>"
+    r"|(?:\w+\.){1,4}(?:errors?|exceptions?)\.[A-Z]\w+: |node:internal/\S+:\d+\s|upstream connect error"
+    r"|[45]\d\d (?:Client|Server) Error: |(?:Client|Server) error '[45]\d\d |Error code: [45]\d\d - \{"
+    r"|(?i:<!doctype html|<html)[^\0]{0,400}?(?i:<title>\s*(?:[45]\d\d\b|error\b|access denied|attention required|just a moment))"
+    r")"
+)
+# The same of exceptions, which may also be the title of a report.
+_EXCEPTION = r"(?:[A-Za-z_]\w{0,60}\.){0,8}[A-Z]\w{0,60}(?:Error|Exception)"
+_RAISED = re.compile(
+    rf"\s*(?:{_EXCEPTION}(?::\s|[ \t\r]*\n\s*at )"
+    r"|(?i:(?:error|fatal(?: error)?|(?:unhandled |uncaught )?exception|internal error|panic|uncaught \(in promise\))\s*:\s))"
+)
+# A failure if it is all that there is. Within data it may be what was asked for: the kind of an exception, the status of a page.
+_LABEL = re.compile(
+    rf"\s*(?:{_EXCEPTION}"
+    r"|(?i:(?:HTTP(?:/\d(?:\.\d)?| Error)? )?[45]\d\d:? (?:bad request|unauthorized|forbidden|not found|too many requests"
+    r"|internal server error|bad gateway|service unavailable|gateway time-?out)[.!]?"
+    r"|internal server error[.!]?|HTTP [45]\d\d|(?:connection|access|permission|request) (?:refused|denied|forbidden|timed out"
+    r"|reset(?: by peer)?)[.!]?"
+    r"|killed|too many requests[.!]?|(?:sure|of course|certainly)[,!.]? (?:i'd be )?happy to (?:help|assist)[^.!\n]{0,40}[.!])"
+    r")\s*"
+)
+
+# What services and models say instead of a result, in one short paragraph.
+_EXCUSE = re.compile(
+    r"\s*(?i:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?i:"
+    r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))|something went wrong"
+    r"|the server (?:encountered|returned|had) an? (?:internal )?error"
+    r"|the (?:server|service|model) is (?:currently |temporarily )?(?:unavailable|overloaded)"
+    r"|(?:the |your )?request (?:has )?(?:timed out|failed)"
+    r"|(?:rate|usage) limit (?:was |has been )?(?:reached|exceeded)|you exceeded your current quota"
+    r"|(?:user|you)(?: is| are)? not authorized|access denied[.!]?\n|please enable javascript|authentication credentials were not"
+    r"|lorem ipsum dolor"
+    r"|es ist ein (?:\w+ )?fehler aufgetreten|une erreur (?:\w+ )?(?:est survenue|s'est produite)"
+    r"|(?:ha ocurrido|se ha producido|ocurrió) un error|si è verificato un errore|ocorreu um erro|произошла ошибка"
+    r"|发生了?错误|エラーが発生)"
+    r"|\s*(?i:(?:(?:i'm|i am|i apologi[sz]e|sorry|unfortunately|my apologies|as an ai)\b[^.\n]{0,40}?[ ,])?"
+    r"i(?:'m| am)? (?:can't|cannot|can not|unable to|not able to|won't|must decline to) (?:\w+ )?"
+    r"(?:(?:help|assist|comply|fulfil)\b|\w+ (?:\w+ ){0,2}"
+    r"(?:that|this|these|request|files?|documents?|attachments?|content|images?|links?|page|website|information)\b)"
+    r"|(?:(?:i'm|sorry|unfortunately|as an ai)\b[^.\n]{0,40}?[ ,])?i (?:don't|do not|can't|cannot) (?:see|find|have) (?:access to )?"
+    r"(?:any|the|an?|your) (?:\w+ )?(?:attach(?:ment|ed)|document|file|image|link)"
+    r"|[^.\n]{0,40}\bas an ai\b|(?:sorry[,.] )?i (?:didn't|did not|don't) understand (?:the|your) (?:question|request|input)"
+    r"|(?:could you |can you )?(?:please )?(?:provide|share|paste|upload)(?: me)?(?: with)? the (?:text|article|transcript|content)\b"
+    r"|bitte (?:geben|senden|schicken) sie mir den text"
+    r"|leider kann ich (?:ihnen |dir )?(?:dabei |damit )?nicht (?:helfen|weiterhelfen)|(?:es )?tut mir leid[^.\n]{0,20} (?:ich kann"
+    r"|dabei kann ich)|(?:je suis )?désolée?[^.\n]{0,20} je ne peux pas"
+    r"|lo siento[^.\n]{0,10} no puedo|mi dispiace[^.\n]{0,10} non posso|(?:抱歉|对不起)[，,]?(?:但)?我(?:无法|不能))"
+)
+_ANY_HEAD = re.compile("|".join(f"(?:{one.pattern})" for one in (_REPORTED, _RAISED, _LABEL, _EXCUSE)) + r"|\s*\{")
+
+# Leftovers of the format of a model's turns, and of unfilled templates.
+_TURN = re.compile(
+    r"<\|\w{1,30}\|>|</?(?:tool_calls?|function_calls?|tool_response|start_of_turn|end_of_turn)>|<function=|\[/?(?:INST|TOOL_CALLS)\]"
+    r"|\AThought: [^\0]{0,2000}?\nAction: |\A\s*<think>(?![\s\S]*</think>\s*\S)"  # thoughts without an answer
+)
+_BLANK = re.compile(
+    r"\{\{ ?\w[\w.]{0,60} ?\}\}|\{\w{1,60}\}(?=[,!]\s)|\$\{\w{1,60}\}|<[A-Z]{2,20}(?:_[A-Z]{1,20}){0,4}>"
+    r"|\[(?i:(?:your|insert|ihr|votre|su|tu) [^\]\n]{1,40}|name|date|datum|nom|nombre|fecha)\](?!\()"
+    r"|\[object Object\]|\bX{4,}\b|(?i:\b(?:dear|hello|hi|hallo|bonjour|hola|ciao) )(?:%s|undefined|None|null|NaN)\b"
+    r"|\bNaN (?=[A-Z]{3}\b|[€$%])"
+)
+_MAY_BE_BLANK = re.compile(r"[{\[<]|XXXX|%s|undefined|None|null|NaN")  # next to no text has one of them
+_CODE = re.compile(r"```|</\w|=>|\{%|;\s*\n|\bdef \w")
+_MARKS = re.compile(r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]")
+_NO_VALUES = frozenset(("null", "undefined", "nan", "nil", "(null)", "<null>", "todo", "tbd"))
+_NO_VALUE_HEADS = "nNuUtTam"  # the letters that they begin with; most texts begin with another one
+
+# Where such texts are what was asked for: the goal speaks of errors or templates, the key of a field names errors.
+_ABOUT_ERRORS = re.compile(
+    r"error|exception|traceback|\bbugs?\b|crash|fail|\blogs?\b|incident|outage|debug|fehler|absturz|ausnahme|erreur|panne|fallo|guasto"
+    r"|ошибк|错误|故障|エラー",
+    re.IGNORECASE,
+)
+_ABOUT_TEMPLATES = re.compile(
+    r"templat|placeholder|jinja|prompt|code|token|script|command|config|yaml|function|query|vorlage|muster|platzhalter|modèle|plantilla",
+    re.IGNORECASE,
+)
+_FIELD_OF_ERRORS = re.compile(r"err|exception|reason|cause|message|title|trace|log", re.IGNORECASE)
+
+# The fields that an object has which reports a failure, and nothing else.
+_ERROR_FIELDS = frozenset(("error", "errors", "exception", "fault", "errormessage", "errorcode", "errortype"))
+_BESIDE_ERRORS = frozenset(
+    "message msg detail details description title type code status statuscode success ok iserror requestid traceid timestamp path "
+    "instance data result content reason trace stack param errordescription documentationurl id jsonrpc".split()
+)
+_EXCUSE_CHARS_MAX = 400
+_OBJECT_CHARS_MAX = 10_000
+_NO_VALUE_CHARS_MAX = 100
+
+
+def failure_in(request: VerifyInput) -> str | None:
+    """What shows that the output is no result; None where nothing does, and where the goal asks for just that."""
+    output, goal = request.output, f"{request.task.goal} {request.step.goal}"
+    if isinstance(output, str):
+        return _failed_head(output, goal) or _remnant(output, goal)
+    if _is_error_object(output):
+        return None if _ABOUT_ERRORS.search(goal) else "an error object"
+    for place, leaf in leaves(output):
+        if isinstance(leaf, str) and not _FIELD_OF_ERRORS.search(place.rpartition(".")[2]) and not _LABEL.fullmatch(leaf):
+            found = _failed_head(leaf, goal, is_all=False)
+            if found:
+                return f"{found} at {place}"
+    return None
+
+
+def _failed_head(text: str, goal: str, *, is_all: bool = True) -> str | None:
+    """How a text begins that reports a failure instead of a result, or that it has a traceback; None for all other texts."""
+    if _TRACEBACK in text and _TRACEBACK_LINE.search(text):
+        return "a Python traceback"
+    if is_all and len(text) <= _NO_VALUE_CHARS_MAX and text.rstrip().endswith((":", "：")):
+        return "an announcement without what it announces"
+    if not _ANY_HEAD.match(text):
+        return None
+    head = _REPORTED.match(text)
+    if head is None and not _ABOUT_ERRORS.search(goal):
+        head = _RAISED.match(text) or _LABEL.fullmatch(text)
+        if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
+            return "an error object"
+    if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
+        head = _EXCUSE.match(text)
+    return f"an error message or an excuse ({' '.join(head.group().split())[:60]})" if head else None
+
+
+def _remnant(text: str, goal: str) -> str | None:
+    """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
+    found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
+    if found is None and _MAY_BE_BLANK.search(text):
+        found = next(
+            (
+                one
+                for _, piece in pieces(text)
+                for one in _BLANK.finditer(piece)
+                if not piece[max(0, one.start() - 1) : one.start()].strip("#$ \n")
+            ),
+            None,
+        )
+        if found and _CODE.search(text):
+            return None
+    return f"text with a remnant of a template ({found.group()})" if found and not _ABOUT_TEMPLATES.search(goal) else None
+
+
+def _is_error_object(data: Any) -> bool:
+    """Whether it is an object by which a service reports its failure, and has no result."""
+    if not isinstance(data, Mapping):
+        return False
+    fields = {re.sub(r"[\W_]", "", str(key)).casefold(): value for key, value in data.items()}
+    if not fields.keys() <= _ERROR_FIELDS | _BESIDE_ERRORS:
+        return False
+    status = str(fields.get("statuscode", fields.get("status", "")))
+    said = fields.get("message", fields.get("detail")) if fields.keys() <= {"message", "detail", "code"} else None
+    return (
+        any(fields.get(name) for name in _ERROR_FIELDS)
+        or fields.get("success", fields.get("ok")) is False
+        or fields.get("iserror") is True
+        or "error" in (fields.get("type"), fields.get("status"))
+        or (len(fields) > 1 and re.fullmatch(r"[45]\d\d", status) is not None)
+        or (isinstance(said, str) and bool(_LABEL.fullmatch(said) or _EXCUSE.match(said)))
+    )
+
+
+def is_no_value(text: str, request: VerifyInput) -> bool:
+    """Whether a text is empty without code fences and marks of models, or only the word for no value."""
+    if len(text) > _NO_VALUE_CHARS_MAX or request.step.may_be_empty or (text[:1].isalnum() and text[0] not in _NO_VALUE_HEADS):
+        return False
+    left = _MARKS.sub("", text)
+    says_nothing = all(unicodedata.category(char)[0] in "PZC" for char in left)  # also `""`, `[]` and three dots
+    return says_nothing or left.casefold() in _NO_VALUES or (left == "None" and "?" not in f"{request.task.goal}{request.step.goal}")
 
 
 class RulesVerifier(Verifier):

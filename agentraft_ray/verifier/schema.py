@@ -21,8 +21,8 @@ from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.values.annotations import classes_within, field_types, is_typed_dict, parts_of
 from agentraft_ray.values.fitting import Fitting, is_multiple
 from agentraft_ray.values.instances import IS_MISSING, Misfit, is_data_class
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
-from agentraft_ray.verifier.content import data_of, is_empty, leaves, plain
+from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, settable
+from agentraft_ray.verifier.content import data_of, leaves, plain
 
 __all__ = ["SchemaVerifier"]
 

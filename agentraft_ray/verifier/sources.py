@@ -12,7 +12,7 @@ from decimal import Decimal
 from functools import cache, cached_property
 from typing import Any
 
-from agentraft_ray.verifier.content import leaves, normalised, structured
+from agentraft_ray.verifier.content import leaves, normalised, pieces, structured
 from agentraft_ray.verifier.mentions import (
     ANY_UNIT,
     TITLES,
@@ -27,7 +27,6 @@ from agentraft_ray.verifier.mentions import (
     sizes_apart,
 )
 from agentraft_ray.verifier.vocabulary import CURRENCIES, conversions, names_of_place, vocabulary
-from agentraft_ray.verifier.windows import pieces
 
 __all__ = ["Sources"]
 

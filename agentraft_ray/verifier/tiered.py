@@ -9,10 +9,9 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
-from agentraft_ray.verifier.asking import GIVEN, ask, rest_of
-from agentraft_ray.verifier.base import Measured, Verifier, VerifyInput, settable
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.base import GIVEN, Measured, Verifier, VerifyInput, ask, rest_of, settable
 from agentraft_ray.verifier.rules import RulesVerifier
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = ["BORDERLINE_BELOW", "TieredVerifier"]
 

@@ -14,12 +14,12 @@ from typing import Any, NamedTuple, TypedDict
 
 from agentraft_ray import RulesVerifier, Step, Task, VerificationResult, Verifier, VerifyInput
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier.asking import ask
+from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.completeness import CompletenessVerifier
+from agentraft_ray.verifier.composite import QuorumVerifier
 from agentraft_ray.verifier.content import structured
 from agentraft_ray.verifier.grounding import GroundingVerifier
-from agentraft_ray.verifier.quorum import QuorumVerifier
 from agentraft_ray.verifier.schema import SchemaVerifier
 from benchmarks.agents.families import fields_of
 from benchmarks.agents.scenarios import AgentStep, Case, Scenario

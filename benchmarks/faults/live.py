@@ -17,8 +17,8 @@ from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.providers import secrets_of
 from agentraft_ray.taxonomy import FREE, Advice, Cost, FaultKind, VerdictKind, VerificationResult
 from agentraft_ray.verifier import VerifyInput
-from agentraft_ray.verifier.asking import ask
-from agentraft_ray.verifier.detection import detect
+from agentraft_ray.verifier.base import ask
+from agentraft_ray.verifier.llm import detect
 from benchmarks.faults.formulas import predictions_of
 from benchmarks.faults.measure import Counts, added, count_of
 from benchmarks.faults.model import Kind, TrialModel, key_of

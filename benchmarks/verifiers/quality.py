@@ -14,7 +14,7 @@ import msgspec
 
 from agentraft_ray import Step, Task, VerificationResult, Verifier, VerifyInput
 from agentraft_ray.verifier import Proportion
-from agentraft_ray.verifier.asking import ask
+from agentraft_ray.verifier.base import ask
 from benchmarks.terminal import table
 
 __all__ = ["Judged", "Pair", "judged", "table_of", "values", "words"]

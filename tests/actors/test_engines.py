@@ -17,9 +17,8 @@ from agentraft_ray.actors.vllm import VLLMSettings, VLLMVerifierActor
 from agentraft_ray.cluster.deployment import EngineActors, wanted_in
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.engine.messages import EngineReady
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.process import EngineReady
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 from tests.actors.hosted import until
 from tests.actors.local_cluster import QUICK
 

@@ -14,7 +14,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, Task, VerifyInput, wrap
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from agentraft_ray.verifier.asking import ask
+from agentraft_ray.verifier.base import ask
 from benchmarks.__main__ import main
 from benchmarks.agents.answers import RECORDED, AgentGone, Answer, Banked, Recorded, Served
 from benchmarks.agents.families import FAMILIES, Item

@@ -16,7 +16,7 @@ from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.protocol.records import AttemptRejected, StepCommitted, decode_record
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
-from agentraft_ray.verifier.quorum import QuorumVerifier
+from agentraft_ray.verifier.composite import QuorumVerifier
 from benchmarks import Outcome, Scenario, evaluate
 from benchmarks.faults import FaultConfig
 from benchmarks.faults.measure import added, core_counts

@@ -16,11 +16,9 @@ from types import SimpleNamespace
 import pytest
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.engine import local
-from agentraft_ray.verifier.engine.local import LocalEngines
-from agentraft_ray.verifier.engine.messages import Channel, Start
-from agentraft_ray.verifier.engine.process import EngineProcess
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm import process as engine_process
+from agentraft_ray.verifier.vllm.process import Channel, EngineProcess, LocalEngines, Start
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 30.0
@@ -45,8 +43,8 @@ class VLLMEngine:
     def take(self, message): pass
     def step(self): exec(os.environ["STEP"])
 
-sys.modules["agentraft_ray.verifier.engine.vllm_engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
-from agentraft_ray.verifier.engine import host
+sys.modules["agentraft_ray.verifier.vllm.engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
+from agentraft_ray.verifier.vllm import host
 host._ORPHAN_LOOK_S, host._STEP_S_MAX = 0.05, 0.2
 host.main(int(sys.argv[1]))
 """
@@ -155,8 +153,8 @@ def test_an_engine_ends_with_its_program_however_that_ends(vllm: Callable[[str],
     told = vllm(LOADING)
     program = (
         "import time\n"
-        "from agentraft_ray.verifier.engine.process import EngineProcess\n"
-        "from agentraft_ray.verifier.engine.settings import EngineSettings\n"
+        "from agentraft_ray.verifier.vllm.process import EngineProcess\n"
+        "from agentraft_ray.verifier.vllm.settings import EngineSettings\n"
         "engine = EngineProcess(EngineSettings(model='/models/judge'))\n"
         "time.sleep(3600)\n"
     )
@@ -179,7 +177,7 @@ def test_an_engine_that_ends_over_and_over_has_a_rest(vllm: Callable[[str], Path
     told = vllm(LOADING)
     engines = LocalEngines()
     now = time.monotonic()  # and stands still, however long the starts take
-    monkeypatch.setattr(local, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(engine_process, "time", SimpleNamespace(monotonic=lambda: now))
 
     async def go() -> list[str]:
         said = []

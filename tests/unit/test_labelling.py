@@ -11,8 +11,7 @@ import pytest
 
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.cases import write_cases
-from agentraft_ray.verifier.calibration.labelling import with_labels_of
+from agentraft_ray.verifier.calibration.cases import with_labels_of, write_cases
 from agentraft_ray.verifier.training.__main__ import main
 
 

@@ -31,7 +31,7 @@ from agentraft_ray import (
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.verifier import AllOf, CallableVerifier, CompletenessVerifier, SchemaVerifier
-from agentraft_ray.verifier.step_verifier import StepVerifier
+from agentraft_ray.verifier.composite import StepVerifier
 from tests.unit.judges import Model, judge, request, says
 
 

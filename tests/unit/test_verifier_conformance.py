@@ -17,8 +17,8 @@ from agentraft_ray.verifier import (
     SchemaVerifier,
     TieredVerifier,
 )
-from agentraft_ray.verifier.content import is_empty
-from agentraft_ray.verifier.step_verifier import StepVerifier
+from agentraft_ray.verifier.base import is_empty
+from agentraft_ray.verifier.composite import StepVerifier
 
 SCHEMA = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
 

@@ -10,9 +10,8 @@ import pytest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import Completion, LLMVerifier, Price, Spending, TieredVerifier
-from agentraft_ray.verifier.asking import ask
-from agentraft_ray.verifier.billing import Billing
-from agentraft_ray.verifier.prices import usd_of
+from agentraft_ray.verifier.base import ask
+from agentraft_ray.verifier.prices import Billing, usd_of
 from tests.unit.judges import PRICES, Model, judge, request, says
 
 LIST_PRICES = {

@@ -15,7 +15,7 @@ from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.providers import StopReason, accepts_temperature
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import DEFAULT_MODELS, PROMPT_VERSION, Completion, LLMVerifier, VerifyInput
-from agentraft_ray.verifier.windows import windows
+from agentraft_ray.verifier.content import windows
 
 
 def says(verdict="PASS", confidence=0.9, **more):

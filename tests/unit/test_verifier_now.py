@@ -12,9 +12,9 @@ import pytest
 from agentraft_ray import Criticality, ErrorType, MockVerifier, RulesVerifier, Step, Task, TieredVerifier, VerifyInput
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import AllOf, CompletenessVerifier, GroundingVerifier, Verifier
-from agentraft_ray.verifier.asking import ask, ask_now
+from agentraft_ray.verifier.base import ask, ask_now
 from agentraft_ray.verifier.callable import CallableVerifier
-from agentraft_ray.verifier.step_verifier import StepVerifier
+from agentraft_ray.verifier.composite import StepVerifier
 
 OUTPUTS = ["A sentence.", "", None, {"a": 1}, "ValueError: no", [], 0, "Traceback (most recent call last)\n"]
 MODEL = MockVerifier(default=ErrorType.GOAL_DRIFT)

@@ -9,7 +9,7 @@ from agentraft_ray.api import wrap
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, Task
 from agentraft_ray.taxonomy import Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier import LLMVerifier, RulesVerifier, TieredVerifier, Verifier, VerifyInput, asking
+from agentraft_ray.verifier import LLMVerifier, RulesVerifier, TieredVerifier, Verifier, VerifyInput, base
 
 LOW, MEDIUM, HIGH = Criticality.LOW, Criticality.MEDIUM, Criticality.HIGH
 
@@ -201,6 +201,6 @@ def test_settings_out_of_range_are_refused():
 
 
 async def test_a_pass_of_the_rules_alone_is_not_copied(monkeypatch):
-    monkeypatch.setattr(asking, "time", SimpleNamespace(perf_counter=lambda: 0.0))  # a wall time of a millisecond would be booked
+    monkeypatch.setattr(base, "time", SimpleNamespace(perf_counter=lambda: 0.0))  # a wall time of a millisecond would be booked
     tiered = TieredVerifier()
     assert await tiered.verify(request()) is await tiered.verify(request(HIGH))

@@ -20,10 +20,9 @@ from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import AllOf, CachedVerifier, HedgedVerifier, QuorumVerifier, RulesVerifier, VLLMVerifier, detect
 from agentraft_ray.verifier.base import Spending
 from agentraft_ray.verifier.calibration import Calibration, LabelledCase
-from agentraft_ray.verifier.engine.label_prompt import LABEL_SYSTEM, LETTERS, label_shares, without_specials
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.settings import EngineSettings
-from agentraft_ray.verifier.rendering import LABELS, RENDERING_VERSION, classifier_texts
+from agentraft_ray.verifier.prompt import LABELS, RENDERING_VERSION, classifier_texts
+from agentraft_ray.verifier.vllm.prompts import LABEL_SYSTEM, LETTERS, label_shares, without_specials
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 from tests.unit.test_served_models import model
 
 

@@ -16,7 +16,7 @@ from aiohttp import web
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.rendering import LABELS
+from agentraft_ray.verifier.prompt import LABELS
 from tests.unit.test_served_models import model
 from tests.unit.test_verifier_vllm import request
 

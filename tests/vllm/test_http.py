@@ -20,7 +20,7 @@ from agentraft_ray import Step
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VerifyInput, VLLMVerifier
-from agentraft_ray.verifier.rendering import RENDERING_VERSION
+from agentraft_ray.verifier.prompt import RENDERING_VERSION
 from tests.vllm.conftest import CASES, DEADLINE_S, KV_BYTES, SMALL, case
 
 pytestmark = pytest.mark.vllm

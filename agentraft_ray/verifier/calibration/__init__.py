@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from agentraft_ray.verifier.calibration.cases import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.measured import Calibration
+from agentraft_ray.verifier.calibration.measurement import Calibration, Proportion
 
-__all__ = ["Calibration", "LabelledCase", "read_cases"]
+__all__ = ["Calibration", "LabelledCase", "Proportion", "read_cases"]

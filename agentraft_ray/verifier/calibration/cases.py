@@ -1,15 +1,17 @@
-"""Labelled cases: outputs that are known to be right or wrong. Values, and their form as lines of JSON.
+"""Labelled cases: outputs that are known to be right or wrong, their file of JSON lines, and the labels that people add to it.
 
 One form for all: `agentraft verifier logs` writes it, people correct its labels, verifiers are measured with it and trained on it.
 """
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,18 @@ from agentraft_ray.private_files import open_private
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.content import strict_json
 
-__all__ = ["LabelledCase", "cases_in", "label_named", "read_cases", "write_cases"]
+__all__ = [
+    "PERSON",
+    "LabelledCase",
+    "cases_in",
+    "is_in_doubt",
+    "keep_cases",
+    "keep_label",
+    "label_named",
+    "read_cases",
+    "with_labels_of",
+    "write_cases",
+]
 
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin", "doubt")
 _KEYS = {"output", "label", "attempt", "inputs", "history", *_TEXTS}
@@ -177,3 +190,64 @@ def _readable(value: Any) -> Any:
 
 def _never_run(_: StepContext) -> None:
     raise AssertionError("the step of a labelled case is judged, never run")
+
+
+PERSON = "person"
+"""The origin of a label that a person has given. It takes precedence over a label from a log."""
+
+
+def is_in_doubt(case: LabelledCase) -> bool:
+    """Whether a person should check the output, and none has."""
+    return bool(case.doubt) and case.origin != PERSON
+
+
+def keep_label(path: Path, run: str, step: str, label: ErrorType, attempt: int | None = None) -> None:
+    """Write into a file of cases what a person says of the output that `step` has made in `run`: the last one, or that of `attempt`.
+
+    Several people and programs can do so at a time. Raises InvalidConfig if there is no such output, and OSError.
+    """
+    with _held(path):
+        write_cases(path, _with_label(read_cases(path), run, step, label, attempt))
+
+
+def keep_cases(path: Path, cases: Iterable[LabelledCase]) -> int:
+    """Write the labels from logs into a file of cases; returns how many there are. Labels that people have given there before are kept."""
+    if not path.exists():
+        return write_cases(path, cases)
+    with _held(path):
+        return write_cases(path, with_labels_of(cases, read_cases(path)))
+
+
+@contextmanager
+def _held(path: Path) -> Iterator[None]:
+    """Lock the file against other writers. A writer replaces the file by another one: then wait for the lock of that one."""
+    while True:
+        with path.open("r+b") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                yield
+                return
+
+
+def _with_label(cases: Sequence[LabelledCase], run: str, step: str, label: ErrorType, attempt: int | None = None) -> list[LabelledCase]:
+    made = [position for position, case in enumerate(cases) if case.place[:2] == (run, step)]
+    if not made:
+        raise InvalidConfig(f"no case is about step {step!r} of run {run!r}; `agentraft verifier cases FILE` lists them")
+    attempts = {cases[position].request.attempt: position for position in made}
+    wanted = max(attempts) if attempt is None else attempt
+    if wanted not in attempts:
+        known = ", ".join(map(str, sorted(attempts)))
+        raise InvalidConfig(f"step {step!r} of run {run!r} has no output of attempt {wanted} here; there are those of {known}")
+    found = list(cases)
+    found[attempts[wanted]] = replace(cases[attempts[wanted]], expected=label, origin=PERSON)
+    return found
+
+
+def with_labels_of(cases: Iterable[LabelledCase], earlier: Iterable[LabelledCase]) -> list[LabelledCase]:
+    """The cases, with the labels that people have given to the same outputs `earlier`; what they labelled and is gone now is kept."""
+    told = {case.place: case for case in earlier if case.origin == PERSON}
+    found = []
+    for case in cases:
+        known = told.pop(case.place, None)
+        found.append(case if known is None else replace(case, expected=known.expected, origin=PERSON))
+    return [*found, *told.values()]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier.calibration import LabelledCase, read_cases
-from agentraft_ray.verifier.rendering import LABELS
+from agentraft_ray.verifier.prompt import LABELS
 from agentraft_ray.verifier.training.case_files import label_case, replay, review, show_cases, write_logged_cases
 from agentraft_ray.verifier.training.finetune import BASE, Settings, finetune
 from agentraft_ray.verifier.training.fitting import LABELS_MIN, fit

@@ -9,12 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.verifier.asking import GIVEN
-from agentraft_ray.verifier.calibration.cases import LabelledCase, label_named, read_cases
-from agentraft_ray.verifier.calibration.labelling import PERSON, is_in_doubt, keep_cases, keep_label
-from agentraft_ray.verifier.calibration.measuring import verdicts_about, verifier_at
-from agentraft_ray.verifier.proportion import Proportion
-from agentraft_ray.verifier.rendering import compact, request_text
+from agentraft_ray.verifier.base import GIVEN
+from agentraft_ray.verifier.calibration.cases import PERSON, LabelledCase, is_in_doubt, keep_cases, keep_label, label_named, read_cases
+from agentraft_ray.verifier.calibration.measurement import Proportion, verdicts_about, verifier_at
+from agentraft_ray.verifier.prompt import compact, request_text
 
 __all__ = ["label_case", "replay", "review", "show_cases", "write_logged_cases"]
 

@@ -15,8 +15,8 @@ import numpy as np
 
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.verifier.calibration import LabelledCase
-from agentraft_ray.verifier.proportion import Proportion
-from agentraft_ray.verifier.rendering import PASS, classifier_texts
+from agentraft_ray.verifier.calibration.measurement import Proportion
+from agentraft_ray.verifier.prompt import PASS, classifier_texts
 
 __all__ = ["BASE", "Measured", "Settings", "finetune"]
 

@@ -32,7 +32,7 @@ from agentraft_ray.protocol.records import (
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration import LabelledCase
-from agentraft_ray.verifier.rendering import request_text
+from agentraft_ray.verifier.prompt import request_text
 from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
 __all__ = ["cases_of_run", "finished_cases"]

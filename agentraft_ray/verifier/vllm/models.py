@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier.engine.settings import TOKENS_MAX, EngineSettings, Mode
-from agentraft_ray.verifier.rendering import LABELS, PASS
+from agentraft_ray.verifier.prompt import LABELS, PASS
+from agentraft_ray.verifier.vllm.settings import TOKENS_MAX, EngineSettings, Mode
 
 __all__ = ["ServedModel", "digest_of_model", "is_quantized", "label_of", "open_model", "servable_path"]
 

@@ -1,18 +1,20 @@
-"""One engine in a child process, from the parent's side. It never blocks the parent's event loop, and nothing is left when it dies.
+"""Engines in child processes, from the parent's side: the messages on the socket, one engine, and all engines of this process.
 
-The child ends when its socket does: after `close`, and when this process is killed, for any reason. So does what the child itself
-has started, which is in its process group.
+An engine starts on first use, and verifiers with the same settings share it. It never blocks the parent's event loop. The child and
+its process group end when its socket does: after `close`, and when this process is killed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import atexit
 import concurrent.futures
 import contextlib
 import itertools
 import os
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -22,18 +24,143 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.engine.messages import Abort, Channel, Close, EngineReady, ScoreReply, ScoreRequest, Start, ToParent
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.settings import EngineSettings
+import msgspec
 
-__all__ = ["EngineProcess"]
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+
+__all__ = [
+    "Abort",
+    "Channel",
+    "Close",
+    "EngineProcess",
+    "EngineReady",
+    "FromParent",
+    "LocalEngines",
+    "RequestFailed",
+    "ScoreReply",
+    "ScoreRequest",
+    "Start",
+    "ToParent",
+    "local_engines",
+]
+
+FRAME_BYTES_MAX = 256 * 1024 * 1024
+_LENGTH = struct.Struct("<I")
+
+
+class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The base of all messages."""
+
+
+class Start(_Message, frozen=True, tag=1):
+    """The first message: which engine to start."""
+
+    settings: EngineSettings
+
+
+class ScoreRequest(_Message, frozen=True, tag=2):
+    """Score these texts. A ticket numbers a request among those of one parent."""
+
+    ticket: int
+    texts: list[str]
+
+
+class Abort(_Message, frozen=True, tag=3):
+    """This request is no longer needed. It is not answered."""
+
+    ticket: int
+
+
+class Close(_Message, frozen=True, tag=4):
+    """Stop."""
+
+
+class EngineReady(_Message, frozen=True, tag=5):
+    """The engine has started and has scored a known case. `labels_count` = numbers that it gives for a text."""
+
+    engine: str
+    labels_count: int
+    seconds: float
+
+
+class ScoreReply(_Message, frozen=True, tag=6):
+    """The scores that were asked for."""
+
+    ticket: int
+    scores: Scores
+
+
+class RequestFailed(_Message, frozen=True, tag=7):
+    """A request that cannot be answered; with ticket 0, the engine that cannot start."""
+
+    ticket: int
+    fault: VerifierFault
+
+
+FromParent = Start | ScoreRequest | Abort | Close
+ToParent = EngineReady | ScoreReply | RequestFailed
+
+_encoder = msgspec.msgpack.Encoder()
+_from_parent = msgspec.msgpack.Decoder(list[FromParent])
+_to_parent = msgspec.msgpack.Decoder(list[ToParent])
+
+
+class Channel:
+    """One end of the socket. Sending is safe from any thread; one thread receives."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._socket = connection
+        self._sending = threading.Lock()
+
+    def send(self, messages: Sequence[FromParent] | Sequence[ToParent]) -> None:
+        """Send messages in one frame. The peer always reads, so this waits for microseconds. Raises OSError when it is gone."""
+        data = _encoder.encode(messages)
+        with self._sending:
+            self._socket.sendall(_LENGTH.pack(len(data)) + data)
+
+    def from_parent(self) -> list[FromParent] | None:
+        """The messages of the next frame; None if the peer has ended."""
+        data = self._frame()
+        return None if data is None else _from_parent.decode(data)
+
+    def to_parent(self) -> list[ToParent] | None:
+        """The messages of the next frame; None if the peer has ended."""
+        data = self._frame()
+        return None if data is None else _to_parent.decode(data)
+
+    def close(self) -> None:
+        """Close the socket; receivers on both ends notice it."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
+
+    def _frame(self) -> bytes | None:
+        head = self._exactly(_LENGTH.size)
+        if head is None:
+            return None
+        (length,) = _LENGTH.unpack(head)
+        return None if length > FRAME_BYTES_MAX else self._exactly(length)
+
+    def _exactly(self, count: int) -> bytes | None:
+        parts, left = [], count
+        while left:
+            try:
+                part = self._socket.recv(min(left, 1 << 20))
+            except OSError:
+                return None
+            if not part:
+                return None
+            parts.append(part)
+            left -= len(part)
+        return b"".join(parts)
+
 
 T = TypeVar("T")
 
 _LOG_TAIL_BYTES = 4_000
 _ENDS_S = 5.0
-_MODULE = "agentraft_ray.verifier.engine.host"
+_MODULE = "agentraft_ray.verifier.vllm.host"
 _SOURCE = "vllm"
 _PACKAGE_IS_IN = str(Path(__file__).parents[3])
 
@@ -227,3 +354,66 @@ def _environment() -> dict[str, str]:
     """With what this process was started with; the child must find the same package, and needs no hub."""
     path = os.pathsep.join(filter(None, [_PACKAGE_IS_IN, os.environ.get("PYTHONPATH", "")]))
     return {"VLLM_LOGGING_LEVEL": "WARNING", **os.environ, **_ENVIRONMENT, "PYTHONPATH": path}
+
+
+_DEATHS_MAX = 3
+_PERIOD_S = 120.0
+_REST_S = 30.0
+
+
+class LocalEngines:
+    """See `Engines`. An engine that died is restarted at its next use, but not more than 3 times in two minutes."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._engines: dict[EngineSettings, EngineProcess] = {}
+        self._deaths: dict[EngineSettings, set[float]] = {}  # times of their deaths
+
+    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
+        """See `Engines.score`."""
+        found = self._of(settings)
+        return found if isinstance(found, VerifierFault) else await found.score(texts)
+
+    async def ready(self, settings: EngineSettings) -> EngineReady | VerifierFault:
+        """Start the engine with these settings, and wait until it has."""
+        found = self._of(settings)
+        return found if isinstance(found, VerifierFault) else await found.ready()
+
+    def running(self, settings: EngineSettings) -> EngineProcess | None:
+        """The engine with these settings, if there is one."""
+        return self._engines.get(settings)
+
+    def close(self, settings: EngineSettings | None = None) -> None:
+        """End the engine with these settings, or all of them. Blocks for some seconds at the most."""
+        with self._lock:
+            chosen = list(self._engines) if settings is None else [one for one in (settings,) if one in self._engines]
+            ended = [self._engines.pop(one) for one in chosen]
+        for engine in ended:
+            engine.close()
+
+    def _of(self, settings: EngineSettings) -> EngineProcess | VerifierFault:
+        with self._lock:
+            found = self._engines.get(settings)
+            if found is not None and found.fault is None:
+                return found
+            now = time.monotonic()
+            if found is not None:
+                assert found.fault is not None
+                if now - found.failed_at < _REST_S and found.info is None and found.fault.kind is FaultKind.UNAVAILABLE:
+                    return found.fault  # it could not start; callers get the same error for a while
+                deaths = self._deaths.setdefault(settings, set())
+                deaths.add(found.failed_at)
+                if sum(now - one < _PERIOD_S for one in deaths) > _DEATHS_MAX:
+                    return VerifierFault(FaultKind.OVERLOADED, f"it is in a crash loop: {found.fault.message}", "vllm", _REST_S)
+            elif not self._engines and not self._deaths:
+                atexit.register(self.close)
+            self._engines[settings] = EngineProcess(settings)
+            return self._engines[settings]
+
+
+_here = LocalEngines()
+
+
+def local_engines() -> LocalEngines:
+    """The engines of this process."""
+    return _here

@@ -1,8 +1,4 @@
-"""GPUs for an engine, apart from vLLM itself: which ones this process may use, that no other engine uses them, and that their memory is
-free.
-
-Without a GPU, none of this is used. It reads `nvidia-smi`, so that CUDA is not loaded before vLLM does it.
-"""
+"""The hardware of an engine: which GPUs this process may use, their leases and memory, and the fastest number format."""
 
 from __future__ import annotations
 
@@ -12,14 +8,20 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.private_files import private_folder
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["Gpu", "GpuLease", "GpuTaken", "visible_gpus"]
+__all__ = ["Gpu", "GpuLease", "GpuTaken", "computes_in_bfloat16", "processor_dtype", "quickest_dtype", "visible_gpus"]
+
+# GPUs for an engine, apart from vLLM itself: which ones this process may use, that no other engine uses them, and that their memory is
+# free.
+#
+# Without a GPU, none of this is used. It reads `nvidia-smi`, so that CUDA is not loaded before vLLM does it.
 
 _ASK_S = 20.0
 _POLL_S = 0.2
@@ -164,3 +166,28 @@ def _wait_for_memory(count: int, wait_s: float) -> None:
                 gpu=gpu.uuid,
             )
         time.sleep(_POLL_S)
+
+
+_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})  # x86 twice, ARM; elsewhere sixteen bits are emulated, at a tenth of the speed
+_PROCESSOR = Path("/proc/cpuinfo")
+
+
+def quickest_dtype() -> str:
+    """The `dtype` for vLLM: its own choice on a GPU, else `processor_dtype`."""
+    return "auto" if visible_gpus() else processor_dtype()
+
+
+def processor_dtype() -> str:
+    """What models without a GPU are quickest in: "bfloat16", or "float32" where that would be emulated."""
+    return "bfloat16" if computes_in_bfloat16() else "float32"
+
+
+@cache
+def computes_in_bfloat16(processor: Path = _PROCESSOR) -> bool:
+    """Whether the processor itself multiplies in bfloat16; False if unknown."""
+    if not processor.exists():
+        return False
+    flags = next(
+        (line for line in processor.read_text(encoding="utf-8").splitlines() if line.lower().startswith(("flags", "features"))), ""
+    )
+    return not _FLAGS.isdisjoint(flags.split())

@@ -22,18 +22,14 @@ from agentraft_ray.providers.connections import current_visit
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.content import render
-from agentraft_ray.verifier.engine.http import HTTPEngine
-from agentraft_ray.verifier.engine.judge_forms import form_of
-from agentraft_ray.verifier.engine.label_prompt import LABEL_PROMPT_VERSION, without_specials
-from agentraft_ray.verifier.engine.local import local_engines
-from agentraft_ray.verifier.engine.port import Engines, Scores
-from agentraft_ray.verifier.engine.served import ServedModel, open_model
-from agentraft_ray.verifier.engine.settings import EngineSettings, Mode
-from agentraft_ray.verifier.prompt import question, user_prompt
-from agentraft_ray.verifier.rendering import PASS, RENDERING_VERSION, classifier_texts
+from agentraft_ray.verifier.content import render, windows
+from agentraft_ray.verifier.prompt import PASS, RENDERING_VERSION, classifier_texts, question, user_prompt
 from agentraft_ray.verifier.untrusted_text import visible
-from agentraft_ray.verifier.windows import windows
+from agentraft_ray.verifier.vllm.http import HTTPEngine
+from agentraft_ray.verifier.vllm.models import ServedModel, open_model
+from agentraft_ray.verifier.vllm.process import local_engines
+from agentraft_ray.verifier.vllm.prompts import LABEL_PROMPT_VERSION, form_of, without_specials
+from agentraft_ray.verifier.vllm.settings import Engines, EngineSettings, Mode, Scores
 
 __all__ = ["VLLMVerifier"]
 

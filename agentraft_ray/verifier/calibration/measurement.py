@@ -1,25 +1,250 @@
-"""`Calibration`: the measurements of a verifier, their conditions, and their form as a file."""
+"""Measures a verifier on labelled cases and chooses its threshold. `Calibration` holds the result and its conditions, also as a file."""
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+import math
+import pkgutil
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from itertools import pairwise
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import FreshCalibration
-from agentraft_ray.taxonomy import FREE, Cost, VerdictKind
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration.cases import LabelledCase
-from agentraft_ray.verifier.calibration.measuring import Progress, measure
 from agentraft_ray.verifier.content import strict_json
-from agentraft_ray.verifier.proportion import Proportion
 
-__all__ = ["Calibration"]
+__all__ = ["Calibration", "Measured", "Progress", "Proportion", "best_threshold", "measure", "verdicts_about", "verifier_at"]
+
+_Z = 1.959963984540054  # 95%, two-sided
+
+
+@dataclass(frozen=True, slots=True)
+class Proportion:
+    """`count` of `of` cases, with Wilson's 95% score interval (E. B. Wilson, JASA 22 (1927), 209-212).
+
+    Cases of one group, such as several outputs for the same request, say little more than one of them; with fewer `groups` than
+    cases the interval is that of so many cases, which is the widest that it can be.
+
+    >>> Proportion(8, 10)
+    8/10 = 80.0% (49.0 to 94.3)
+    """
+
+    count: int
+    of: int
+    groups: int | None = None
+
+    @property
+    def rate(self) -> float | None:
+        """The share, None of nothing."""
+        return self.count / self.of if self.of else None
+
+    @property
+    def low(self) -> float:
+        """The lower bound."""
+        return self._bounds()[0]
+
+    @property
+    def high(self) -> float:
+        """The upper bound."""
+        return self._bounds()[1]
+
+    def _bounds(self) -> tuple[float, float]:
+        share, size = self.rate, min(self.of, self.groups or self.of)
+        if share is None:
+            return 0.0, 1.0
+        spread = _Z * math.sqrt(share * (1 - share) / size + (_Z / (2 * size)) ** 2)
+        middle, scale = share + _Z**2 / (2 * size), 1 + _Z**2 / size
+        # At the ends the bound is exact; rounding must not change it there.
+        low = 0.0 if self.count == 0 else max(0.0, (middle - spread) / scale)
+        return low, 1.0 if self.count == self.of else min(1.0, (middle + spread) / scale)
+
+    def __str__(self) -> str:
+        if self.rate is None:
+            return "no cases"
+        return f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to {100 * self.high:.1f})"
+
+    __repr__ = __str__
+
+
+_DIGITS = 4
+
+
+def best_threshold(right: Sequence[float | None], wrong: Sequence[float | None], false_positive_rate: float) -> float:
+    """The threshold with the highest recall among those that reject at most `false_positive_rate` of the right outputs.
+
+    `right` and `wrong` are the confidences with which right and wrong outputs passed, None for those that were rejected anyway. A pass
+    under the threshold counts as a rejection. Of equally good ones it is the lowest, half-way between two confidences that were seen.
+
+    Raises InvalidConfig where there is nothing to choose by, or no threshold is enough: the verifier itself rejects more than that.
+
+    >>> best_threshold([0.9, 0.8, 0.95, 0.7], [0.6, 0.75, None], 0.0)
+    0.65
+    >>> best_threshold([0.9, 0.8, 0.95, 0.7], [0.6, 0.75, None], 0.25)
+    0.775
+    """
+    if not right or not wrong:
+        raise InvalidConfig(f"a threshold is chosen by verdicts about right and wrong outputs; there are {len(right)} and {len(wrong)}")
+    seen = sorted({confidence for confidence in (*right, *wrong) if confidence is not None})
+    candidates = [0.0, *(round((low + high) / 2, _DIGITS) for low, high in pairwise(seen))]
+    allowed = [one for one in candidates if _rejected(right, one) <= false_positive_rate * len(right)]
+    if not allowed:
+        raise InvalidConfig(
+            f"no threshold keeps false alarms within {false_positive_rate:.1%}: the verifier rejects {_rejected(right, 0.0)} of"
+            f" {len(right)} right outputs whatever its confidence"
+        )
+    return max(allowed, key=lambda one: (_rejected(wrong, one), -one))
+
+
+def _rejected(confidences: Sequence[float | None], threshold: float) -> int:
+    return sum(confidence is None or confidence < threshold for confidence in confidences)
+
+
+Progress = Callable[[int, int], object]
+_JUDGED = (VerdictKind.PASS, VerdictKind.REJECT)
+
+
+class Measured(NamedTuple):
+    """What was found, and the verifier that it was found of. The fields are those of `Calibration`."""
+
+    verifier: Verifier
+    confusion: dict[str, dict[str, int]]
+    groups: dict[str, int]
+    wrong_groups: int
+    chosen_on: int
+    cost: Cost
+
+
+async def measure(
+    verifier: Verifier,
+    cases: Sequence[LabelledCase],
+    false_positive_rate: float | None,
+    at_a_time: int,
+    deadline_s: float,
+    progress: Progress | None,
+) -> Measured:
+    """See `Calibration.measure`."""
+    counted = list(cases)
+    deciding: list[LabelledCase] = []
+    if false_positive_rate is not None:
+        counted, deciding = _halves(cases)
+        _check_labels(deciding)
+    _check_labels(counted)
+    asker = _Asker(at_a_time, deadline_s, progress, len(cases))
+    if false_positive_rate is not None:
+        verdicts = await asker.ask(verifier.at_threshold(0.0), deciding)
+        right, wrong = (_confidences(deciding, verdicts, is_right=is_right) for is_right in (True, False))
+        verifier = verifier.at_threshold(best_threshold(right, wrong, false_positive_rate))
+    verdicts = await asker.ask(verifier, counted)
+    return Measured(verifier, _confusion(counted, verdicts), *_groups(counted, verdicts), len(deciding), asker.cost)
+
+
+async def verdicts_about(
+    verifier: Verifier, cases: Sequence[LabelledCase], at_a_time: int = 8, deadline_s: float = 120.0
+) -> list[VerificationResult]:
+    """What `verifier` says of each case, so many asked at a time."""
+    return await _Asker(at_a_time, deadline_s, None, len(cases)).ask(verifier, cases)
+
+
+def verifier_at(path: str) -> Verifier:
+    """The verifier at an import path, or what a function there makes. Raises InvalidConfig for anything else."""
+    try:
+        found = pkgutil.resolve_name(path)
+    except (ValueError, ImportError, AttributeError) as problem:
+        raise InvalidConfig(f"--verifier {path}: {problem}") from problem
+    if not isinstance(found, Verifier) and callable(found):
+        found = found()
+    if not isinstance(found, Verifier):
+        raise InvalidConfig(f"--verifier {path} is a {type(found).__name__}, not a Verifier")
+    return found
+
+
+class _Asker:
+    """Asks about cases, so many at a time, and sums what that costs."""
+
+    def __init__(self, at_a_time: int, deadline_s: float, progress: Progress | None, total: int) -> None:
+        if at_a_time < 1:
+            raise InvalidConfig(f"at_a_time={at_a_time} must be at least 1")
+        self._room = asyncio.Semaphore(at_a_time)
+        self._deadline_s = deadline_s
+        self._progress = progress
+        self._total = total
+        self._done = 0
+        self.cost = FREE
+
+    async def ask(self, verifier: Verifier, cases: Sequence[LabelledCase]) -> list[VerificationResult]:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(self._one(verifier, case)) for case in cases]
+        return [task.result() for task in tasks]
+
+    async def _one(self, verifier: Verifier, case: LabelledCase) -> VerificationResult:
+        async with self._room:
+            verdict = await ask(verifier, replace(case.request, deadline_s=self._deadline_s))
+        self.cost = self.cost + verdict.cost
+        self._done += 1
+        if self._progress is not None:
+            self._progress(self._done, self._total)
+        return verdict
+
+
+def _halves(cases: Sequence[LabelledCase]) -> tuple[list[LabelledCase], list[LabelledCase]]:
+    """Two halves with about as many right and wrong outputs each; a group is wholly in one of them."""
+    groups: dict[str, list[LabelledCase]] = {}
+    for position, case in enumerate(cases):
+        groups.setdefault(case.group or f"\x00{position}", []).append(case)
+    seen: Counter[frozenset[ErrorType]] = Counter()
+    halves: tuple[list[LabelledCase], list[LabelledCase]] = [], []
+    for members in groups.values():
+        labels = frozenset(case.expected for case in members)
+        halves[seen[labels] % 2].extend(members)
+        seen[labels] += 1
+    return halves
+
+
+def _check_labels(cases: Sequence[LabelledCase]) -> None:
+    right = sum(case.is_right for case in cases)
+    if not 0 < right < len(cases):
+        raise InvalidConfig(
+            f"{len(cases)} cases with {right} right outputs among them cannot measure a verifier; it takes right and wrong ones,"
+            " and two of each to choose a threshold"
+        )
+
+
+def _confidences(cases: Sequence[LabelledCase], verdicts: Sequence[VerificationResult], *, is_right: bool) -> list[float | None]:
+    """With what confidence cases passed, None for a rejection; cases without a verdict are left out."""
+    answered = [verdict for case, verdict in zip(cases, verdicts, strict=True) if case.is_right is is_right and verdict.kind in _JUDGED]
+    return [verdict.confidence if verdict.passed else None for verdict in answered]
+
+
+def _confusion(cases: Sequence[LabelledCase], verdicts: Sequence[VerificationResult]) -> dict[str, dict[str, int]]:
+    found: dict[str, Counter[str]] = {}
+    for case, verdict in zip(cases, verdicts, strict=True):
+        assert verdict.kind is not None
+        said = verdict.error_type.value if verdict.kind is VerdictKind.REJECT else verdict.kind.value
+        found.setdefault(case.expected.value, Counter())[said] += 1
+    return {label: dict(sorted(counts.items())) for label, counts in sorted(found.items())}
+
+
+def _groups(cases: Sequence[LabelledCase], verdicts: Sequence[VerificationResult]) -> tuple[dict[str, int], int]:
+    """How many groups got a verdict: by label, and with any label that is wrong."""
+    found: dict[str, set[str]] = {case.expected.value: set() for case in cases}
+    wrong: set[str] = set()
+    for position, (case, verdict) in enumerate(zip(cases, verdicts, strict=True)):
+        if verdict.kind in _JUDGED:
+            name = case.group or f"\x00{position}"
+            found[case.expected.value].add(name)
+            if not case.is_right:
+                wrong.add(name)
+    return {label: len(names) for label, names in sorted(found.items())}, len(wrong)
+
 
 _FORMAT = 2
 _VERSION_CHARS = 12

@@ -14,11 +14,9 @@ from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
-from agentraft_ray.verifier.engine.judge_forms import JudgeForm
-from agentraft_ray.verifier.engine.label_prompt import LABEL_SYSTEM, LETTERS, label_shares
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.served import label_of
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.models import label_of
+from agentraft_ray.verifier.vllm.prompts import LABEL_SYSTEM, LETTERS, JudgeForm, label_shares
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 if TYPE_CHECKING:
     from agentraft_ray.providers.connections import Visit

@@ -1,15 +1,17 @@
-"""The settings of an engine. A value: the same wherever an engine is started, on a GPU or without one."""
+"""The settings of an engine, and the port `Engines`: engines run in a child process, in an actor of the cluster, or behind HTTP."""
 
 from __future__ import annotations
 
 import hashlib
-from typing import Literal
+from collections.abc import Sequence
+from typing import Literal, Protocol
 
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["TOKENS_MAX", "EngineSettings", "Mode"]
+__all__ = ["TOKENS_MAX", "EngineSettings", "Engines", "Mode", "Scores"]
 
 Mode = Literal["classify", "generate"]
 
@@ -73,3 +75,22 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     def key(self) -> str:
         """A short name of exactly these settings, fit for a process or an actor."""
         return hashlib.sha256(msgspec.msgpack.encode(self)).hexdigest()[:12]
+
+
+class Scores(msgspec.Struct, frozen=True, array_like=True):
+    """A model's scores for some texts: for each, a probability per label, in the order of the model's head (of `LABELS` in mode
+    "generate"). `tokens` = read and written, `engine` = the program and device that it ran on."""
+
+    probabilities: list[list[float]]
+    tokens: int
+    engine: str
+
+
+class Engines(Protocol):
+    """Engines by their settings; one is started when it is first asked."""
+
+    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
+        """Score texts, in one batch with other requests. Cancelling it takes its work back from the engine.
+
+        There is no time-out here: the caller sets one. What goes wrong with the engine is a fault, never raised.
+        """

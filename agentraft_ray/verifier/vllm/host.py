@@ -1,4 +1,4 @@
-"""The program of an engine: ``python -m agentraft_ray.verifier.engine.host FD``, started only by `process`.
+"""The program of an engine: ``python -m agentraft_ray.verifier.vllm.host FD``, started only by `process`.
 
 One thread receives, the main thread is the engine's. When the parent ends, for any reason, this process and all its children end at once.
 """
@@ -19,8 +19,8 @@ from typing import NoReturn
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
-from agentraft_ray.verifier.engine.messages import Channel, Close, EngineReady, FromParent, RequestFailed, Start
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.process import Channel, Close, EngineReady, FromParent, RequestFailed, Start
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = ["main"]
 
@@ -57,7 +57,7 @@ def main(descriptor: int) -> NoReturn:
 def _serve(settings: EngineSettings, channel: Channel, inbox: queue.SimpleQueue[list[FromParent]], step: _Step) -> NoReturn:
     started = time.monotonic()
     try:
-        from agentraft_ray.verifier.engine.vllm_engine import VLLMEngine  # noqa: PLC0415 - seconds, in which we already listen
+        from agentraft_ray.verifier.vllm.engine import VLLMEngine  # noqa: PLC0415 - seconds, in which we already listen
 
         engine = VLLMEngine(settings)
     except Exception as problem:  # noqa: BLE001 - vLLM raises anything; the parent gets the error

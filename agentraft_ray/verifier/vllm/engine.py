@@ -12,14 +12,12 @@ import msgspec
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
-from agentraft_ray.verifier.engine.gpu import GpuLease
-from agentraft_ray.verifier.engine.label_prompt import LABEL_SYSTEM, LETTERS, label_shares
-from agentraft_ray.verifier.engine.messages import Abort, FromParent, RequestFailed, ScoreReply, ScoreRequest, ToParent
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.precision import processor_dtype
-from agentraft_ray.verifier.engine.served import is_quantized, servable_path
-from agentraft_ray.verifier.engine.settings import EngineSettings
-from agentraft_ray.verifier.rendering import LABELS
+from agentraft_ray.verifier.prompt import LABELS
+from agentraft_ray.verifier.vllm.gpu import GpuLease, processor_dtype
+from agentraft_ray.verifier.vllm.models import is_quantized, servable_path
+from agentraft_ray.verifier.vllm.process import Abort, FromParent, RequestFailed, ScoreReply, ScoreRequest, ToParent
+from agentraft_ray.verifier.vllm.prompts import LABEL_SYSTEM, LETTERS, label_shares
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 __all__ = ["VLLMEngine"]
 

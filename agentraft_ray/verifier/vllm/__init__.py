@@ -1,0 +1,17 @@
+"""Models of your own as verifiers: `VLLMVerifier`, and the engines that score texts for it.
+
+vLLM itself runs in a separate process (`host`); nothing here imports it before that.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from agentraft_ray.exports import exports
+
+if TYPE_CHECKING:
+    from agentraft_ray.verifier.vllm.verifier import VLLMVerifier
+else:
+    __getattr__, __dir__ = exports(__name__, {"verifier": "VLLMVerifier"})
+
+__all__ = ["VLLMVerifier"]
