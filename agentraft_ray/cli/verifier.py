@@ -1,5 +1,4 @@
-"""The command that trains judges on labelled outputs; its arguments are defined by `verifier.training`, which is also a program of its
-own."""
+"""The command that trains judges on labelled outputs; its arguments are defined by `agentraft_ray.training`."""
 
 from __future__ import annotations
 
@@ -15,5 +14,5 @@ __all__ = ["verifier"]
 @click.pass_context
 def verifier(ctx: click.Context, words: tuple[str, ...]) -> None:
     """Find outputs that were judged wrongly, label them, and make a judge of the labels."""
-    program = importlib.import_module("agentraft_ray.verifier.training.__main__")  # beside the library: nothing of it is used here
+    program = importlib.import_module("agentraft_ray.training.__main__")  # beside the library: nothing of it is used here
     ctx.exit(program.main(list(words) or ["--help"]))

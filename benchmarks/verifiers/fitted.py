@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from agentraft_ray.training.fitting import fit
 from agentraft_ray.verifier import LabelledCase
 from agentraft_ray.verifier.entailment import READER, ModelName
 from agentraft_ray.verifier.fitted import Head, right_shares
-from agentraft_ray.verifier.training.fitting import fit
 
 __all__ = ["Fitted", "fitted_figures"]
 

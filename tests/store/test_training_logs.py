@@ -11,8 +11,8 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.cluster.stores import settings_here, store_of
+from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import MockVerifier, read_cases
-from agentraft_ray.verifier.training.__main__ import main
 
 pytestmark = pytest.mark.server
 

@@ -12,9 +12,9 @@ import pytest
 
 from agentraft_ray import ErrorType, Pipeline, Step, StepContext, Task, VerifyInput, wrap
 from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
 from agentraft_ray.verifier.calibration.cases import write_cases
-from agentraft_ray.verifier.training.__main__ import main
 
 pytestmark = pytest.mark.training
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray.errors import ErrorType, InvalidConfig
+from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
 from agentraft_ray.verifier.calibration.cases import write_cases
 from agentraft_ray.verifier.entailment import as_given, claims, passages, spellings
 from agentraft_ray.verifier.fitted import Head, Heads
-from agentraft_ray.verifier.training.__main__ import main
 
 
 def heads(**fields: object) -> Heads:

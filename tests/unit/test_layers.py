@@ -77,7 +77,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "ledger", "cluster"},
     "cli": _TOP | {"api", "coordinator", "__init__", "actors", "ledger", "cluster", "serve"},
     "__main__": frozenset({"cli"}),
-    # A program beside the library, though it lies in the verifiers' folder: nothing imports it.
+    # A program beside the library: nothing imports it.
     "training": _TOP | {"api", "coordinator", "__init__", "actors", "cluster"},
 }
 
@@ -177,8 +177,7 @@ def source_files() -> list[Path]:
 
 
 def room_of(file: Path) -> str:
-    parts = file.relative_to(PACKAGE).parts
-    return "training" if parts[:2] == ("verifier", "training") else parts[0].removesuffix(".py")
+    return file.relative_to(PACKAGE).parts[0].removesuffix(".py")
 
 
 def imports_of(file: Path) -> Iterator[Import]:
@@ -207,8 +206,6 @@ def _imports_in(body: list[ast.stmt], file: Path, package: tuple[str, ...], *, t
 
 def room_imported(module: str) -> str:
     """The room that an absolute import of ours reaches: a submodule's, or `__init__` for a name of the package itself."""
-    if module.startswith("agentraft_ray.verifier.training"):
-        return "training"
     name = module.split(".")[1] if "." in module else "__init__"
     return name if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file() else "__init__"
 

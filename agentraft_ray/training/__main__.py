@@ -8,11 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.training.cases import label_case, replay, review, show_cases, write_logged_cases
+from agentraft_ray.training.finetune import BASE, Settings, finetune
+from agentraft_ray.training.fitting import LABELS_MIN, fit
 from agentraft_ray.verifier.calibration import LabelledCase, read_cases
 from agentraft_ray.verifier.prompt import LABELS
-from agentraft_ray.verifier.training.case_files import label_case, replay, review, show_cases, write_logged_cases
-from agentraft_ray.verifier.training.finetune import BASE, Settings, finetune
-from agentraft_ray.verifier.training.fitting import LABELS_MIN, fit
 
 __all__ = ["main"]
 
