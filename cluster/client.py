@@ -20,7 +20,7 @@ from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.coordinator_client import CLOSED, CoordinatorClient, Follower, error_of
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.ledger.following import undecided
+from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult

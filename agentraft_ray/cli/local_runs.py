@@ -20,7 +20,7 @@ from agentraft_ray.cluster.stores import seal_of, store_of
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.ledger.following import undecided
+from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
@@ -47,7 +47,7 @@ class LocalDriver:
 
     def __init__(self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None) -> None:
         self._store = store_of(place)
-        self._seal = seal_of(place)
+        self._cipher = seal_of(place)
         self._settings = settings
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
@@ -81,7 +81,7 @@ class LocalDriver:
         if pipeline:
             coordinator = await self.named(pipeline, verifier)
         else:
-            coordinator = self._coordinator(await offer_of_run(self._store, self._seal, what, _served()))
+            coordinator = self._coordinator(await offer_of_run(self._store, self._cipher, what, _served()))
         return await (coordinator.resume(what) if again is None else coordinator.retry(what, budget=again.budget, by=again.by))
 
     @property
@@ -109,7 +109,7 @@ class LocalDriver:
     def _coordinator(self, found: PipelineReference) -> Coordinator:
         known = self._coordinators.get(found.fingerprint)
         if known is None:
-            known = self._coordinators[found.fingerprint] = coordinator_of(found.compiled, self._store, self._seal, self._hook)
+            known = self._coordinators[found.fingerprint] = coordinator_of(found.compiled, self._store, self._cipher, self._hook)
         return known
 
     def _interrupted(self) -> None:

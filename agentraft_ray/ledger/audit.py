@@ -17,7 +17,7 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger.following import RECORDS_FIRST, records_next, refuse_absent
+from agentraft_ray.ledger.subscriptions import RECORDS_FIRST, records_next, refuse_absent
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     CommandTaken,
@@ -94,7 +94,7 @@ async def export(logs: RunLogs, run_id: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-async def audit_file(text: str, seal: Cipher | None = None) -> AuditReport:
+async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     """Audit what `export` wrote. Raises InvalidConfig for text that is no such file."""
     try:
         head, *rest = [json.loads(line) for line in text.splitlines()]
@@ -106,7 +106,7 @@ async def audit_file(text: str, seal: Cipher | None = None) -> AuditReport:
         raise InvalidConfig(f"this is no exported log ({error}); `agentraft audit RUN --export FILE` writes one") from None
     if not is_ours:
         raise InvalidConfig(f"this log was exported as {head['format']!r:.100}; this release reads {_FORMAT!r}")
-    opened = seal or NoCipher()
+    opened = cipher or NoCipher()
 
     async def records() -> AsyncIterator[bytes]:
         for one in stored:
@@ -144,13 +144,13 @@ class _Findings:
             self.problems.append(f"record {index}: {what}")
 
 
-async def _audited(run_id: str, stored: AsyncIterator[bytes], seal: Cipher, blob: Blob) -> AuditReport:
+async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, blob: Blob) -> AuditReport:
     state, found = RunState(run_id), _Findings()
     admitted: RunAdmitted | None = None
     async for data in stored:
         index = state.index
         try:
-            record = decode_record(seal.open(run_id, index, data, state.head))
+            record = decode_record(cipher.open(run_id, index, data, state.head))
             state.apply(record, data)  # refuses a commit whose certificate is not about exactly it
         except LogCorrupted as error:
             found.problem(index, str(error))

@@ -17,14 +17,12 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunIdConflict, S
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.ledger import audit as auditing
-from agentraft_ray.ledger.following import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
+from agentraft_ray.ledger.change_feed import ChangeFeed
 from agentraft_ray.ledger.outputs import output_at, output_now, rejected_outputs
-from agentraft_ray.ledger.pulse import Pulse
 from agentraft_ray.ledger.scoreboard import StoreScores
+from agentraft_ray.ledger.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
 from agentraft_ray.ledger.summaries import RunFilter, Summaries, list_page
-from agentraft_ray.ledger.timeline import timeline
-from agentraft_ray.ledger.view import STEPS_SHOWN_MAX, run_view
-from agentraft_ray.ledger.views import OutputView, RunPage, RunSummary, RunView, Timeline
+from agentraft_ray.ledger.views import STEPS_SHOWN_MAX, OutputView, RunPage, RunSummary, RunView, Timeline, run_view, timeline
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
@@ -42,18 +40,18 @@ _ANY = RunFilter()
 
 
 class Ledger:
-    """The runs of `store`, which its creator opens and closes; `seal` decrypts its logs. For one event loop.
+    """The runs of `store`, which its creator opens and closes; `cipher` decrypts its logs. For one event loop.
 
     Every call raises InvalidConfig for a run id that cannot be one, RunNotFound for one that is not there, RunExpired where only a
     tombstone is left, and StoreUnavailable.
     """
 
-    def __init__(self, store: RunStore, seal: Cipher | None = None, limits: Limits | None = None) -> None:
+    def __init__(self, store: RunStore, cipher: Cipher | None = None, limits: Limits | None = None) -> None:
         self.store = store
-        self.logs = RunLogs(store, seal or NoCipher())
+        self.logs = RunLogs(store, cipher or NoCipher())
         self.limits = limits or Limits()
         self.watch = Watch(store, self.limits.inbox_poll_s)
-        self.pulse = Pulse(self.logs)
+        self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
         self._summaries = Summaries(self.logs)
         self._folds = FoldCache(self.logs, _FOLDS_MAX)
@@ -61,7 +59,7 @@ class Ledger:
     async def close(self) -> None:
         """Stop watching. The store stays open."""
         await self.watch.close()
-        await self.pulse.close()
+        await self.change_feed.close()
         await self.scores.close()
 
     # --- looking ---------------------------------------------------------------------------------------------------------------

@@ -1,16 +1,54 @@
-"""What people and programs see of the runs in a store: plain values, ready for JSON. The other files here create them."""
+"""Views of runs for people and programs: plain values, ready for JSON. `run_view` builds one run in full, `timeline` a page of its log."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import msgspec
+
 from agentraft_ray.checkpoint.as_json import json_value
-from agentraft_ray.protocol.records import Certificate, Remarks
-from agentraft_ray.result import RunStatusName
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.errors import InvalidConfig, LogCorrupted
+from agentraft_ray.ledger.subscriptions import RunFold, refuse_absent
+from agentraft_ray.protocol.plan import BudgetSpec, Plan, plan_of
+from agentraft_ray.protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    AttemptStarted,
+    CallRecorded,
+    CallsForgotten,
+    Certificate,
+    CommandTaken,
+    CostBooked,
+    OutputProposed,
+    OwnerClaimed,
+    Record,
+    Remarks,
+    RolledBack,
+    RunAdmitted,
+    RunFinished,
+    RunParked,
+    RunReopened,
+    RunResumed,
+    StepCommitted,
+    SuspectCleared,
+    decode_record,
+    in_words,
+    verdict_in,
+)
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import RunResult, RunStatusName
+from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.results import last_error, standing_of
+from agentraft_ray.runtime.retry import is_undecided
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
+    "STEPS_SHOWN_MAX",
     "CostView",
     "EntryView",
     "NodeView",
@@ -18,13 +56,13 @@ __all__ = [
     "RunPage",
     "RunSummary",
     "RunView",
-    "StepStatus",
     "StepView",
     "Timeline",
     "VerdictView",
     "WaitView",
-    "cost_view",
     "json_value",
+    "run_view",
+    "timeline",
     "verdict_view",
 ]
 
@@ -197,7 +235,7 @@ class OutputView:
     """An output: `state` says whether it is committed, waits for a decision, or was discarded. `position` = that of its record in the
     log, -1 for the one that waits now.
 
-    `text` is for people who decide: all of it and nothing that hides, or a part (see `ledger.shown`); `next` = where the next one begins.
+    `text` is for people who decide: all of it and nothing that hides, or a part (see `ledger.outputs`); `next` = where the next one begins.
     `value` is for programs, as JSON has it; None for a large one, whose `is_shown` is False.
     """
 
@@ -234,3 +272,302 @@ def verdict_view(certificate: Certificate) -> VerdictView:
         reasoning=remarks.reasoning,
         evidence=remarks.evidence,
     )
+
+
+STEPS_SHOWN_MAX = 500
+_INPUTS_BYTES_MAX = 64 * 1024
+_URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")  # the name for all repeats of one step
+
+
+def run_view(fold: RunFold, meta: RunMeta, *, owner_alive: bool, steps_from: int, steps_count: int) -> RunView:
+    """The run as its fold has it; `meta` is what the store says of it."""
+    state = fold.state
+    standing = standing_of(state)
+    task, policies = state.task, state.plan.policies
+    waits = waits_of(state)
+    waiting = frozenset(wait.step for wait in waits)
+    last = min(steps_from + steps_count, state.plan.size)
+    return RunView(
+        run_id=state.run_id,
+        pipeline=state.plan.spec.name,
+        goal=task.goal,
+        status=standing.status,
+        steps=state.plan.size,
+        committed=state.committed,
+        waiting_for=standing.waiting_for,
+        error=standing.error if state.finished is not None else None,
+        records=state.index,
+        size_bytes=meta.size_bytes,
+        started_at=state.admitted_at,
+        updated_at=fold.updated_at,
+        forked_from=None if state.forked_from is None else state.forked_from[0],
+        inputs=_inputs(task.inputs),
+        fingerprint=state.plan.fingerprint.hex(),
+        epoch=state.token.epoch,
+        owner=state.token.owner,
+        owner_alive=owner_alive,
+        attempts=state.committed + len(state.proposed) + sum(history.made for history in state.histories.values()),
+        rollbacks=standing.rollbacks,
+        cost=cost_view(state.cost),
+        charged=cost_view(state.charged),
+        budget=_limits(policies.budget),
+        waits=waits,
+        waits_since=0.0 if state.parked is None else state.waits_since,
+        graph=tuple(_nodes(state, standing, waiting)),
+        steps_from=steps_from,
+        steps_shown=tuple(_step(fold, standing, waiting, step) for step in range(steps_from, last)),
+    )
+
+
+def waits_of(state: RunState) -> tuple[WaitView, ...]:
+    """What a person has to decide about this run now, or can decide although it has failed for lack of a decision."""
+    found = []
+    for step in sorted(state.ready):
+        if state.finished is not None and not is_undecided(state, state.plan.name(step)):
+            continue
+        name = state.plan.name(step)
+        for key, asked in state.questions.get(step, {}).items():
+            form = msgspec.json.decode(asked.form) if asked.form else None
+            found.append(WaitView(step=name, about="question", digest=key.hex(), question=asked.text, options=asked.options, form=form))
+        proposal = state.proposed.get(step)
+        if proposal is not None and proposal.certificate is not None:
+            output, verdict = proposal.output, verdict_view(proposal.certificate)
+            found.append(
+                WaitView(step=state.plan.name(step), about="output", digest=output.digest.hex(), size_bytes=output.size, verdict=verdict)
+            )
+        elif state.plan.step(step).approve_before and (step, state.history(step).lineage) not in state.approved_to_run:
+            found.append(WaitView(step=state.plan.name(step), about="running"))
+    return tuple(found)
+
+
+def _inputs(encoded: bytes) -> Any:
+    return None if len(encoded) > _INPUTS_BYTES_MAX else json_value(decode_output(encoded))
+
+
+def _limits(budget: BudgetSpec | None) -> dict[str, float]:
+    if budget is None:
+        return {}
+    named = {"attempts": budget.attempts, "tokens": budget.tokens, "usd": budget.usd, "seconds": budget.seconds}
+    return {name: limit for name, limit in named.items() if limit is not None}
+
+
+def _status(state: RunState, standing: RunResult, waiting: frozenset[str], step: int) -> StepStatus:
+    if state.is_committed(step):
+        return "committed"
+    if state.plan.name(step) in waiting:
+        return "waiting"
+    if state.finished is not None:
+        return "failed" if state.history(step).made and standing.status == "failed" else "pending"
+    if step not in state.ready:
+        return "pending"
+    return "running" if standing.status == "running" else "waiting"
+
+
+def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int) -> StepView:
+    state = fold.state
+    history, commit = state.history(step), fold.commits.get(step)
+    status = _status(state, standing, waiting, step)
+    is_committed = status == "committed"
+    verdict: VerdictView | None = None
+    proposal = state.proposed.get(step)
+    if commit is not None:
+        verdict = verdict_view(commit.certificate)
+    elif proposal is not None and proposal.certificate is not None:
+        verdict = verdict_view(proposal.certificate)
+    elif history.error_type:
+        verdict = VerdictView(
+            kind="reject",
+            error_type=history.error_type,
+            confidence=1.0,
+            verifier=history.judge,
+            hint=history.hint or "",
+            reasoning=history.message,
+            evidence=history.evidence,
+        )
+    return StepView(
+        index=step,
+        name=state.plan.name(step),
+        status=status,
+        attempts=history.made + is_committed + (proposal is not None),
+        lineage=history.lineage,
+        verdict=verdict,
+        cost=CostView() if commit is None else cost_view(commit.cost),
+        position=state.position(step) if is_committed else -1,
+        committed_at=commit.at if commit is not None else 0.0,
+        error="" if is_committed else last_error(history),
+        traceback=history.traceback,
+    )
+
+
+def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
+    plan = state.plan
+    for place, spec in enumerate(plan.spec.block):
+        steps = range(place, plan.size, plan.width)
+        committed = sum(map(state.is_committed, steps))
+        active = {_status(state, standing, waiting, step) for step in state.ready if step % plan.width == place}
+        yield NodeView(
+            name=spec.name,
+            after=tuple(plan.spec.block[parent].name for parent in spec.parents),
+            status=next((status for status in _URGENT if status in active), "committed" if committed == len(steps) else "pending"),
+            total=len(steps),
+            committed=committed,
+            goal=spec.goal,
+            criticality=spec.criticality,
+            needs_approval=bool(spec.needs_approval or spec.approve_before),
+        )
+
+
+TIMELINE_ENTRIES_MAX = 1_000
+
+
+async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeline:
+    """Up to `count` entries from position `start`. Raises RunNotFound, RunExpired, LogCorrupted, InvalidConfig."""
+    if start < 0 or not 1 <= count <= TIMELINE_ENTRIES_MAX:
+        raise InvalidConfig(f"a page of a timeline has 1 to {TIMELINE_ENTRIES_MAX} entries from a position on, not {count} from {start}")
+    await refuse_absent(logs, run_id)
+    plan = plan_of((await logs.first_record(run_id)).plan)
+    stored = await logs.store.read(run_id, start, count + 1)
+    opened = [decode_record(logs.seal.open(run_id, position, one)) for position, one in enumerate(stored[:count], start)]
+    entries = tuple(entry_view(plan, position, record) for position, record in enumerate(opened, start))
+    return Timeline(run_id, entries, start + count if len(stored) > count else None)
+
+
+def entry_view(plan: Plan, position: int, record: Record) -> EntryView:
+    """One record of a run with this plan. Raises LogCorrupted for a step that the plan does not have."""
+    kind, tell = _ENTRIES[type(record)]
+    subject = getattr(record, "certificate", None) or record
+    step = getattr(record, "suspect", getattr(subject, "step", -1))
+    try:
+        more: dict[str, Any] = tell(plan, record)
+        name = _name(plan, step)
+    except IndexError:
+        what = f"record {position} is about a step that the pipeline {plan.spec.name!r} does not have"
+        raise LogCorrupted(what, index=position) from None
+    cost = getattr(record, "cost", None)
+    return EntryView(
+        position=position,
+        kind=kind,
+        at=getattr(record, "at", 0.0),
+        step=name,
+        lineage=getattr(subject, "lineage", 0),
+        attempt=getattr(subject, "attempt", 0),
+        **{"cost": None if cost is None else cost_view(cost), **more},
+    )
+
+
+def _admitted(plan: Plan, record: RunAdmitted) -> dict[str, Any]:
+    origin = record.forked_from
+    steps = "1 step" if plan.size == 1 else f"{plan.size} steps"
+    return {"detail": f"{plan.spec.name}, {steps}" + (f", forked from {origin[0]} at record {origin[1]}" if origin else "")}
+
+
+def _claimed(_: Plan, record: OwnerClaimed) -> dict[str, Any]:
+    return {"detail": f"epoch {record.epoch} by {record.owner}"}
+
+
+def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
+    return {"detail": "reserved for this attempt", "cost": cost_view(record.reserved)}
+
+
+def _proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:
+    certificate = record.certificate
+    waits_for = "a verifier" if certificate is None else "a person"
+    return {
+        "detail": f"{record.output.size:,} bytes wait for {waits_for}",
+        "verdict": None if certificate is None else verdict_view(certificate),
+    }
+
+
+def _committed(_: Plan, record: StepCommitted) -> dict[str, Any]:
+    return {"detail": f"{record.output.size:,} bytes", "verdict": verdict_view(record.certificate)}
+
+
+def _rejected(plan: Plan, record: AttemptRejected) -> dict[str, Any]:
+    return {
+        "detail": f"blames {_name(plan, record.blame)}" if record.blame >= 0 else "",
+        "verdict": verdict_view(verdict_in(record)),
+    }
+
+
+def _failed(_: Plan, record: AttemptFailed) -> dict[str, Any]:
+    return {"detail": f"{record.cause}: {record.message}", "traceback": record.traceback}
+
+
+def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
+    if record.question is not None:
+        return {"detail": f"asks people: {record.question.text}"}
+    if record.stage == "began":
+        return {"detail": f"{record.name} begins"}
+    took = f" in {record.seconds:.3g} s"
+    if record.error is not None:
+        again = ", may be tried again" if record.stage == "void" else ""
+        return {"detail": f"{record.name}{took}{again}: {record.error.message}"}
+    size = 0 if record.output is None else record.output.size
+    return {"detail": f"{record.name}{took}: {size:,} bytes" + (f", passed by {record.verifier}" if record.verifier else "")}
+
+
+def _forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
+    return {"detail": "the last call is made again" if record.ids else "all calls are made again"}
+
+
+def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
+    names = ", ".join(_name(plan, step) for step, _ in record.removed)
+    return {
+        "detail": f"removed {names}; accused by {_name(plan, record.accuser)}",
+        "verdict": verdict_view(verdict_in(record)),
+    }
+
+
+def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
+    return {"detail": f"confirmed; accused by {_name(plan, record.accuser)}", "verdict": verdict_view(record.certificate)}
+
+
+def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
+    who = f" by {record.by}" if record.by else ""
+    note = f": {record.note}" if record.note else ""
+    return {"detail": record.kind + who + note + ("" if record.applied else " (no effect)")}
+
+
+def _parked(_: Plan, record: RunParked) -> dict[str, Any]:
+    since = time.strftime(", since %Y-%m-%d %H:%M:%S UTC", time.gmtime(record.since)) if record.since else ""
+    return {"detail": in_words(record.reasons) + since}
+
+
+def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:
+    error = record.error
+    return {"detail": record.outcome + (f": {error.kind}: {error.message}" if error is not None else "")}
+
+
+def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
+    anew = ", ".join(plan.name(step) for step in record.steps)
+    said = [f"by {record.by}" if record.by else "", f"{anew} starts again" if anew else "", "with another budget" if record.budget else ""]
+    return {"detail": ", ".join(filter(None, said))}
+
+
+def _nothing(_: Plan, record: Record) -> dict[str, Any]:  # noqa: ARG001
+    return {}
+
+
+def _name(plan: Plan, step: int) -> str:
+    return plan.name(step) if step >= 0 else ""
+
+
+_ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
+    RunAdmitted: ("admitted", _admitted),
+    OwnerClaimed: ("claimed", _claimed),
+    AttemptStarted: ("started", _started),
+    OutputProposed: ("proposed", _proposed),
+    StepCommitted: ("committed", _committed),
+    AttemptRejected: ("rejected", _rejected),
+    AttemptFailed: ("failed", _failed),
+    CallRecorded: ("called", _called),
+    CallsForgotten: ("forgotten", _forgotten),
+    RolledBack: ("rolled_back", _rolled_back),
+    SuspectCleared: ("cleared", _cleared),
+    CommandTaken: ("command", _command),
+    RunParked: ("parked", _parked),
+    RunResumed: ("resumed", _nothing),
+    CostBooked: ("booked", _nothing),
+    RunFinished: ("finished", _finished),
+    RunReopened: ("reopened", _reopened),
+}

@@ -12,7 +12,7 @@ from fastapi.responses import StreamingResponse
 from agentraft_ray import __version__
 from agentraft_ray.cluster.offers import budget_of
 from agentraft_ray.events import Event, EventType
-from agentraft_ray.ledger import AuditReport, Beat, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
+from agentraft_ray.ledger import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.result import RunStatusName
@@ -333,9 +333,9 @@ async def follow_run(
 
 
 @stream_router.get("/pulse", response_class=Response, responses={**_stream("beat"), **problems()})
-async def feel_pulse(services: Serving, _: Reader, __: Streaming) -> Response:
-    """What moves in the whole store: a `beat` at a time, with the runs that moved. After a gap, or if `is_partial`, list again."""
-    return _streamed(services, services.ledger.pulse.beats(), _beat_frame)
+async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Response:
+    """The change feed of the store: each `beat` event lists the runs that changed. After a gap, or if `is_partial`, list again."""
+    return _streamed(services, services.ledger.change_feed.updates(), _update_frame)
 
 
 def _streamed(services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]) -> Response:
@@ -347,6 +347,6 @@ def _event_frame(event: Event) -> bytes:
     return frame(event.type.value, event.to_dict(), event.id)
 
 
-def _beat_frame(beat: Beat) -> bytes:
-    data = {name: getattr(beat, name) for name in Beat.__dataclass_fields__}
+def _update_frame(update: FeedUpdate) -> bytes:
+    data = {name: getattr(update, name) for name in FeedUpdate.__dataclass_fields__}
     return frame("beat", data)

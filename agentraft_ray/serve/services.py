@@ -244,7 +244,7 @@ class LocalHost:
 
     def _note(self, event: Event) -> None:
         if event.position >= 0:
-            self._ledger.pulse.moved(event.run_id)
+            self._ledger.change_feed.moved(event.run_id)
             self._ledger.watch.nudge(event.run_id)
 
     async def _keep_adopting(self) -> None:

@@ -31,7 +31,6 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.verifier.base import GIVEN, VerifyInput
-from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.calibration.cases import PERSON, LabelledCase, is_in_doubt, keep_cases, keep_label, label_named, read_cases
 from agentraft_ray.verifier.calibration.measurement import Proportion, verdicts_about, verifier_at
 from agentraft_ray.verifier.prompt import compact, request_text
@@ -45,10 +44,10 @@ __all__ = ["finished_cases", "label_case", "replay", "review", "show_cases", "wr
 # (``wrap(..., keep_rejected=True)``), else only its digest.
 
 
-async def finished_cases(store: RunStore, seal: Cipher | None = None, runs: Iterable[str] | None = None) -> AsyncIterator[LabelledCase]:
+async def finished_cases(store: RunStore, cipher: Cipher | None = None, runs: Iterable[str] | None = None) -> AsyncIterator[LabelledCase]:
     """The cases of all finished runs in a store, or of `runs`."""
     for run_id in runs if runs is not None else await store.finished_runs():
-        for case in await cases_of_run(RunLogs(store, seal or NoCipher()), run_id):
+        for case in await cases_of_run(RunLogs(store, cipher or NoCipher()), run_id):
             yield case
 
 

@@ -72,7 +72,7 @@ async def _move(store: InMemoryCheckpointStore, ledger: Ledger, records_per_s: f
 
     def note(event: Event) -> None:
         if event.position >= 0:
-            ledger.pulse.moved(event.run_id)
+            ledger.change_feed.moved(event.run_id)
 
     async with (
         wrap(moving, verifier=RulesVerifier(), store=store, limits=_LIMITS, on_event=note) as coordinator,

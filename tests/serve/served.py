@@ -198,7 +198,7 @@ async def served(
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         ledger = Ledger(kept, limits=LIMITS)
-        ledger.pulse._beat_s = ledger.pulse._look_s = 0.02
+        ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.02
         offers = {name: offer(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
         host: Host = LocalHost(ledger, offers, runs_max=chosen.runs_max, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()
         await host.open()

@@ -471,68 +471,68 @@ async def test_an_audit_of_a_run_that_goes_on_meanwhile_finds_nothing_wrong(stor
     assert (await ledger.audit("r")).is_sound
 
 
-# --- the pulse ---------------------------------------------------------------------------------------------------------------
+# --- the feed ---------------------------------------------------------------------------------------------------------------
 
 
-async def test_the_pulse_tells_of_every_run_that_moved_and_of_every_end_once(store: InMemoryCheckpointStore) -> None:
+async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator = chain(store, verifier=judge)
     await coordinator.run(Task("t", id="before"))
     ledger = Ledger(store, limits=QUICK)
-    ledger.pulse._beat_s = ledger.pulse._look_s = 0.01
+    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.01
     ended: list[str] = []
     async with asyncio.timeout(10):
-        beats = ledger.pulse.beats()
-        first = await anext(beats)
+        updates = ledger.change_feed.updates()
+        first = await anext(updates)
         assert (first.is_partial, first.changed, first.running, first.waiting, first.succeeded) == (True, (), 0, 0, 1)
         await graph(store).run(Task("t", id="waits"))
         for number in range(5):
             await coordinator.run(Task("t", id=f"r{number}"))
         waiting = 0
-        async for beat in beats:
-            waiting = waiting or beat.waiting
-            ended += [change.run_id for change in beat.changed if change.status == "succeeded"]
-            if beat.succeeded == 6:
+        async for update in updates:
+            waiting = waiting or update.waiting
+            ended += [change.run_id for change in update.changed if change.status == "succeeded"]
+            if update.succeeded == 6:
                 break
         assert sorted(ended) == [f"r{number}" for number in range(5)]
-        ledger.pulse.moved("waits")
+        ledger.change_feed.moved("waits")
         await ledger.cancel("waits")
-        async for beat in beats:
-            if beat.cancelled:
+        async for update in updates:
+            if update.cancelled:
                 break
         assert waiting == 1
-        assert (beat.running, beat.waiting) == (0, 0)
-        await beats.aclose()
+        assert (update.running, update.waiting) == (0, 0)
+        await updates.aclose()
     await ledger.close()
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_the_pulse_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.ledger.pulse._CHUNK", 3)
-    monkeypatch.setattr("agentraft_ray.ledger.pulse._ANEW_S", 0.0)
+async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.ledger.change_feed._CHUNK", 3)
+    monkeypatch.setattr("agentraft_ray.ledger.change_feed._RECOUNT_S", 0.0)
     sound, broken = chain(store), wrap(Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK)
     for number in range(7):
         await sound.run(Task("t", id=f"good{number}"))
     for number in range(4):
         await broken.run(Task("t", id=f"bad{number}"))
     ledger = Ledger(store, limits=QUICK)
-    ledger.pulse._beat_s = ledger.pulse._look_s = 0.01
+    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.01
     async with asyncio.timeout(10):
-        beats = ledger.pulse.beats()
-        first = await anext(beats)
+        updates = ledger.change_feed.updates()
+        first = await anext(updates)
         assert (first.succeeded, first.failed, first.cancelled) == (7, 4, 0)
         await ledger.prune()
-        while (await anext(beats)).succeeded:
+        while (await anext(updates)).succeeded:
             pass
-        await beats.aclose()
+        await updates.aclose()
     await ledger.close()
 
 
 async def test_a_slow_onlooker_is_told_to_list_anew(store: InMemoryCheckpointStore) -> None:
     ledger = Ledger(store, limits=QUICK)
-    ledger.pulse._beat_s = ledger.pulse._look_s = 0.0
+    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.0
     async with asyncio.timeout(10):
-        slow, quick = ledger.pulse.beats(), ledger.pulse.beats()
+        slow, quick = ledger.change_feed.updates(), ledger.change_feed.updates()
         await anext(slow)
         assert (await anext(quick)).is_partial
         while (await anext(quick)).number < 80:

@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.declared import OutputType
 from agentraft_ray.identity import digest
 from agentraft_ray.ledger import Ledger
-from agentraft_ray.ledger.shown import shown
+from agentraft_ray.ledger.outputs import display_text
 
 
 class Way(Enum):
@@ -112,19 +112,19 @@ def _around(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 @given(st.recursive(leaves, _around, max_leaves=12))
 def test_every_value_that_is_shown_reads_back_as_what_is_approved(value: Any) -> None:
     data = encode_output(value)
-    found = shown(data)
+    found = display_text(data)
     assert digest(encode_output(read_back(found.text, is_text=found.is_text))) == digest(data), found.text
 
 
 @given(st.builds(Payment, texts, leaves, st.sampled_from(Way)))
 def test_instances_are_shown_with_their_class_and_all_fields(payment: Payment) -> None:
     data = encode_output([payment], PAYMENT)
-    assert encode_output(read_back(shown(data).text, is_text=False), PAYMENT) == data
+    assert encode_output(read_back(display_text(data).text, is_text=False), PAYMENT) == data
 
 
 @given(texts, st.booleans())
 def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(text: str, is_alone: bool) -> None:
-    seen = shown(encode_output(text if is_alone else [text])).text.replace("\r\n", "\n")
+    seen = display_text(encode_output(text if is_alone else [text])).text.replace("\r\n", "\n")
     joiners = "\u200c\u200d\ufe0e\ufe0f"  # between letters and symbols that are written with them
     assert [char for char in seen if unicodedata.category(char) in {"Cc", "Cf", "Cn", "Co"} and char not in "\n" + "\t" + joiners] == []
 
@@ -133,10 +133,10 @@ def test_nothing_that_hides_or_turns_directions_is_shown_as_it_is(text: str, is_
 def test_parts_are_the_whole(value: Any, count: int) -> None:
     data, found, start = encode_output(value), "", 0
     while start is not None:
-        part = shown(data, start, count)
+        part = display_text(data, start, count)
         assert len(part.text) <= count
         found, start = found + part.text, part.next  # type: ignore[assignment]
-    assert found == shown(data).text
+    assert found == display_text(data).text
 
 
 def test_what_looks_alike_elsewhere_is_told_apart() -> None:
@@ -160,7 +160,7 @@ def test_what_looks_alike_elsewhere_is_told_apart() -> None:
         None,
         "None",
     ]
-    seen = {(found.text, found.is_text) for found in map(shown, map(encode_output, alike))}
+    seen = {(found.text, found.is_text) for found in map(display_text, map(encode_output, alike))}
     assert len(seen) == len(alike)
 
 
@@ -184,10 +184,10 @@ def test_a_value_of_the_greatest_depth_is_shown() -> None:
     value: Any = ()
     for _ in range(199):
         value = (value,)
-    assert shown(encode_output(value)).text.count("(") == 200
+    assert display_text(encode_output(value)).text.count("(") == 200
 
 
 @pytest.mark.parametrize("digits", [100, 10_000])
 def test_long_numbers_are_shown(digits: int) -> None:
     data = encode_output(10**digits + 1)
-    assert encode_output(read_back(shown(data).text, is_text=False)) == data
+    assert encode_output(read_back(display_text(data).text, is_text=False)) == data

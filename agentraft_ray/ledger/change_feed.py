@@ -22,26 +22,26 @@ from agentraft_ray.ledger.summaries import status_of
 from agentraft_ray.result import RunStatusName
 from agentraft_ray.runtime.logs import RunLogs
 
-__all__ = ["Beat", "Change", "Pulse"]
+__all__ = ["Change", "ChangeFeed", "FeedUpdate"]
 
-_ANEW_S = 10.0  # between two counts from the start, which find out what has expired or was pruned
-_ANEW_SHARE = 0.02  # of the time that these may take
+_RECOUNT_S = 10.0  # between two counts from the start, which find out what has expired or was pruned
+_RECOUNT_SHARE = 0.02  # of the time that these may take
 
 
-class Census:
+class FinishedCounts:
     """Counts the finished runs of `store`. They are listed in the order in which they came there, so none is counted twice."""
 
     def __init__(self, store: RunStore) -> None:
         self.counts: Counter[RunStatusName] = Counter()
         self._store = store
         self._until: RunPlace | None = None  # the newest run that is counted
-        self._anew_at = 0.0
+        self._recount_at = 0.0
 
     async def update(self) -> None:
         """Count what has finished since the last time, now and then everything. Raises StoreError; then nothing has changed."""
         started = time.monotonic()
-        is_first, is_anew = self._until is None, started >= self._anew_at
-        until = None if is_anew else self._until
+        is_first, is_recount = self._until is None, started >= self._recount_at
+        until = None if is_recount else self._until
         found: Counter[RunStatusName] = Counter()
         newest = before = None
         while places := await self._store.list_runs("finished", _CHUNK, before):
@@ -56,11 +56,11 @@ class Census:
                 break
             if is_first:  # a large store: show the figures while they grow
                 self.counts = Counter(found)
-        self.counts = found if is_anew else self.counts + found
+        self.counts = found if is_recount else self.counts + found
         self._until = newest or self._until
-        if is_anew:
+        if is_recount:
             now = time.monotonic()
-            self._anew_at = now + max(_ANEW_S, (now - started) / _ANEW_SHARE)
+            self._recount_at = now + max(_RECOUNT_S, (now - started) / _RECOUNT_SHARE)
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -68,9 +68,9 @@ _log = logging.getLogger("agentraft_ray")
 _UNFINISHED = frozenset({"running", "waiting"})
 _CHUNK = 500
 _CHANGES_MAX = 2_000  # in one update; beyond it the subscriber has to list again
-_QUEUED_BEATS_MAX = 30
-_LOOK_SHARE = 0.1  # of the time that full scans may take
-_LOOK_S_MAX = 10.0  # between two of them, however long they take
+_QUEUED_UPDATES_MAX = 30
+_SCAN_SHARE = 0.1  # of the time that full scans may take
+_SCAN_S_MAX = 10.0  # between two of them, however long they take
 _RUNS_KEPT_MAX = 20_000  # of which it is known that they ended
 
 
@@ -83,7 +83,7 @@ class Change(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Beat:
+class FeedUpdate:
     """One update of the feed. `running`, `waiting`, `succeeded`, `failed` and `cancelled` count the runs of the whole store. Rates are per
     second. `is_partial`: more has changed than is listed, so list again.
     """
@@ -101,42 +101,42 @@ class Beat:
     is_partial: bool = False
 
 
-class Pulse:
-    """Sends an update every `beat_s` seconds while there are subscribers; scans all runs every `look_s`, less often if that takes long."""
+class ChangeFeed:
+    """Sends an update every `update_s` seconds while it has subscribers. Scans all runs every `scan_s`, less often if that is slow."""
 
-    def __init__(self, logs: RunLogs, *, beat_s: float = 0.5, look_s: float = 2.0) -> None:
+    def __init__(self, logs: RunLogs, *, update_s: float = 0.5, scan_s: float = 2.0) -> None:
         self._logs = logs
-        self._beat_s = beat_s
-        self._look_s = look_s
+        self._update_s = update_s
+        self._scan_s = scan_s
         self._known: dict[str, tuple[RunStatusName, int]] = {}  # unfinished runs
         self._ended: dict[str, int] = {}  # runs that were reported, and how many records they had
         self._ended_until: RunPlace | None = None
         self._moved: set[str] = set()
-        self._listeners: set[asyncio.Queue[Beat]] = set()
+        self._subscribers: set[asyncio.Queue[FeedUpdate]] = set()
         self._numbers = itertools.count(1)
-        self._last = Beat(number=0, at=0.0)
+        self._last = FeedUpdate(number=0, at=0.0)
         self._task: asyncio.Task[None] | None = None
-        self._census = Census(logs.store)
+        self._finished = FinishedCounts(logs.store)
         self._counting: asyncio.Task[None] | None = None
 
     def moved(self, run_id: str) -> None:
         """A run that is driven in this process has moved."""
-        if self._listeners:
+        if self._subscribers:
             self._moved.add(run_id)
 
-    async def beats(self) -> AsyncIterator[Beat]:
+    async def updates(self) -> AsyncIterator[FeedUpdate]:
         """Every update from now on; the first one has the current state, and comes at once if the feed is running already."""
-        queue: asyncio.Queue[Beat] = asyncio.Queue(_QUEUED_BEATS_MAX)
-        if self._listeners:
+        queue: asyncio.Queue[FeedUpdate] = asyncio.Queue(_QUEUED_UPDATES_MAX)
+        if self._subscribers:
             queue.put_nowait(replace(self._last, changed=(), is_partial=True))
-        self._listeners.add(queue)
+        self._subscribers.add(queue)
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._run(), name="pulse")
+            self._task = asyncio.create_task(self._run(), name="change feed")
         try:
             while True:
                 yield await queue.get()
         finally:
-            self._listeners.discard(queue)
+            self._subscribers.discard(queue)
 
     async def close(self) -> None:
         """Stop."""
@@ -146,17 +146,17 @@ class Pulse:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # --- beating ---------------------------------------------------------------------------------------------------------------
+    # --- polling ---------------------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
         self._known.clear()
         self._ended_until = None
-        look_at, told_at, is_lost, is_first = 0.0, time.monotonic(), False, True
-        while self._listeners:
+        scan_at, sent_at, is_lost, is_first = 0.0, time.monotonic(), False, True
+        while self._subscribers:
             started = time.monotonic()
             try:
-                changed, records = await (self._look(is_first) if started >= look_at else self._glance())
-                if started >= look_at or any(change.status not in _UNFINISHED for change in changed.values()):
+                changed, records = await (self._scan(is_first) if started >= scan_at else self._read_moved())
+                if started >= scan_at or any(change.status not in _UNFINISHED for change in changed.values()):
                     await self._count()
                 is_lost = False
             except StoreError as error:
@@ -165,21 +165,21 @@ class Pulse:
                 is_lost, changed, records = True, {}, 0
             else:
                 now = time.monotonic()
-                if started >= look_at:
-                    look_at = now + max(self._look_s, min(_LOOK_S_MAX, (now - started) / _LOOK_SHARE))
-                self._tell(changed, records, now - told_at, is_first)
-                told_at, is_first = now, False
-            await asyncio.sleep(max(0.0, started + self._beat_s - time.monotonic()))
+                if started >= scan_at:
+                    scan_at = now + max(self._scan_s, min(_SCAN_S_MAX, (now - started) / _SCAN_SHARE))
+                self._publish(changed, records, now - sent_at, is_first)
+                sent_at, is_first = now, False
+            await asyncio.sleep(max(0.0, started + self._update_s - time.monotonic()))
 
     async def _count(self) -> None:
         """Count the finished runs in the background; no update waits long for it."""
-        counting = self._counting = self._counting or asyncio.create_task(self._census.update(), name="counting runs")
-        await asyncio.wait([counting], timeout=self._look_s)
+        counting = self._counting = self._counting or asyncio.create_task(self._finished.update(), name="counting runs")
+        await asyncio.wait([counting], timeout=self._scan_s)
         if counting.done():
             self._counting = None
             counting.result()
 
-    async def _look(self, is_first: bool) -> tuple[dict[str, Change], int]:
+    async def _scan(self, is_first: bool) -> tuple[dict[str, Change], int]:
         """Scan all unfinished runs, and those that have finished since the last scan."""
         self._moved.clear()
         known, seen, before = self._known, {}, None
@@ -190,10 +190,10 @@ class Pulse:
             for run_id, meta in await self._metas([place.run_id for place in places]):
                 if meta.status == "finished":
                     continue
-                seen[run_id] = stands = (status_of(meta), meta.index)
+                seen[run_id] = current = (status_of(meta), meta.index)
                 self._ended.pop(run_id, None)  # it is tried again
-                if known.get(run_id) != stands and not is_first:
-                    changed[run_id] = Change(run_id, *stands)
+                if known.get(run_id) != current and not is_first:
+                    changed[run_id] = Change(run_id, *current)
                     records += meta.index - known.get(run_id, ("", 0))[1]
         gone = [run_id for run_id in known if run_id not in seen]
         self._known = seen
@@ -204,23 +204,23 @@ class Pulse:
                 self._note_end(run_id, meta)
         return changed, records
 
-    async def _glance(self) -> tuple[dict[str, Change], int]:
+    async def _read_moved(self) -> tuple[dict[str, Change], int]:
         """Read the runs that are reported as changed."""
         run_ids, self._moved = list(self._moved), set()
         changed: dict[str, Change] = {}
         records = 0
         before = {run_id: self._known[run_id] for run_id in run_ids if run_id in self._known}
         for run_id, meta in await self._metas(run_ids):
-            stands = (status_of(meta), meta.index)
-            if before.get(run_id) == stands or self._ended.get(run_id) == meta.index:
+            current = (status_of(meta), meta.index)
+            if before.get(run_id) == current or self._ended.get(run_id) == meta.index:
                 continue
-            changed[run_id] = Change(run_id, *stands)
+            changed[run_id] = Change(run_id, *current)
             records += max(0, meta.index - before.get(run_id, ("", 0))[1])
             if meta.status == "finished":
                 self._known.pop(run_id, None)
                 self._note_end(run_id, meta)
             else:
-                self._known[run_id] = stands
+                self._known[run_id] = current
         return changed, records
 
     async def _metas(self, run_ids: list[str]) -> list[tuple[str, RunMeta]]:
@@ -244,12 +244,12 @@ class Pulse:
     def _note_end(self, run_id: str, meta: RunMeta) -> None:
         _remember(self._ended, run_id, meta.index)
 
-    def _tell(self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool) -> None:
+    def _publish(self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool) -> None:
         ended = sum(change.status not in _UNFINISHED for change in changed.values())
-        counts = self._census.counts
+        counts = self._finished.counts
         waiting = sum(status == "waiting" for status, _ in self._known.values())
         elapsed_s = max(elapsed_s, 1e-3)
-        self._last = beat = Beat(
+        self._last = update = FeedUpdate(
             number=next(self._numbers),
             at=time.time(),
             running=len(self._known) - waiting,
@@ -262,14 +262,14 @@ class Pulse:
             changed=tuple(itertools.islice(changed.values(), _CHANGES_MAX)),
             is_partial=is_first or len(changed) > _CHANGES_MAX,
         )
-        for queue in self._listeners:
+        for queue in self._subscribers:
             if queue.full():  # a subscriber that is this slow lists again
                 queue.get_nowait()
                 while not queue.empty():
                     queue.get_nowait()
-                queue.put_nowait(replace(beat, is_partial=True))
+                queue.put_nowait(replace(update, is_partial=True))
             else:
-                queue.put_nowait(beat)
+                queue.put_nowait(update)
 
 
 def _remember(known: dict[str, int], run_id: str, records: int) -> None:

@@ -1,4 +1,4 @@
-"""Following runs through the store alone, wherever they run. One question per tick is asked for all that are followed."""
+"""Subscriptions to runs through the store alone, wherever they run. One query per tick serves all subscribers."""
 
 from __future__ import annotations
 
