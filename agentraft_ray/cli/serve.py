@@ -142,7 +142,7 @@ def _way_to(address: Address, private: Path) -> str:
 
 
 def _print_token(printer: Printer, name: str, scopes: tuple[str, ...]) -> None:
-    from agentraft_ray.serve.tokens import SCOPES, new_token  # noqa: PLC0415
+    from agentraft_ray.serve.auth import SCOPES, new_token  # noqa: PLC0415
 
     secret, line = new_token(name, scopes or SCOPES)
     if printer.as_json:

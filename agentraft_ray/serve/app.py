@@ -23,11 +23,11 @@ from agentraft_ray.cluster.stores import settings_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve.guard import SPARING, Guard
 from agentraft_ray.serve.mcp_endpoint import PATH, McpEndpoint
-from agentraft_ray.serve.problems import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
 from agentraft_ray.serve.routes import run_router, store_router, stream_router
-from agentraft_ray.serve.scores import calibrations_of
+from agentraft_ray.serve.schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
 from agentraft_ray.serve.services import Opening, opened_here
 from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
+from agentraft_ray.serve.verifiers import calibrations_of
 
 __all__ = ["create_app", "from_settings"]
 

@@ -13,9 +13,9 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
-from agentraft_ray.serve.problems import PROBLEM_JSON, Refusal, encoded
+from agentraft_ray.serve.auth import VISITOR, Principal, Tokens
+from agentraft_ray.serve.schemas import PROBLEM_JSON, Refusal, encoded
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
-from agentraft_ray.serve.tokens import VISITOR, Principal, Tokens
 
 __all__ = ["SPARING", "Guard", "Rates", "RequestSlots", "Shares", "room_for"]
 
@@ -139,13 +139,13 @@ class Guard:
                         break
         except TimeoutError:
             raise Refusal(408, "too-slow", f"the request did not arrive within {self._settings.body_s:g} s") from None
-        is_told = False
+        is_delivered = False
 
         async def replay() -> Message:
-            nonlocal is_told
-            if is_told:
+            nonlocal is_delivered
+            if is_delivered:
                 return await receive()
-            is_told = True
+            is_delivered = True
             return {"type": "http.request", "body": bytes(body), "more_body": False}
 
         return replay
@@ -171,9 +171,9 @@ async def _refuse(refusal: Refusal, send: Send) -> None:
     body = encoded(refusal.problem)
     headers = [(b"content-type", PROBLEM_JSON.encode()), (b"content-length", str(len(body)).encode())]
     headers += [(name.encode(), value.encode("latin-1")) for name, value in refusal.headers.items()]
-    told = _with_headers(send, is_api=True)
-    await told({"type": "http.response.start", "status": refusal.problem.status, "headers": headers})
-    await told({"type": "http.response.body", "body": body})
+    send_with_headers = _with_headers(send, is_api=True)
+    await send_with_headers({"type": "http.response.start", "status": refusal.problem.status, "headers": headers})
+    await send_with_headers({"type": "http.response.body", "body": body})
 
 
 def _with_headers(send: Send, *, is_api: bool) -> Send:

@@ -19,9 +19,9 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.ledger import RunSummary
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
-from agentraft_ray.serve.problems import Refusal
+from agentraft_ray.serve.auth import Principal, Scope
+from agentraft_ray.serve.schemas import Refusal
 from agentraft_ray.serve.services import Services
-from agentraft_ray.serve.tokens import Principal, Scope
 
 __all__ = ["PATH", "McpEndpoint"]
 
@@ -122,7 +122,7 @@ class McpEndpoint:
             if tool not in (plans := self._plans(who)):
                 raise Refusal(404, "not-found", f"there is no tool {tool!r:.200} for you; there are: {', '.join(plans) or 'none'}")
             await self._services.host.start(plans[tool][0], Task(goal, inputs, run_id), run_id)
-        return await self._told(await self._settled(run_id))
+        return await self._reply(await self._settled(run_id))
 
     async def _settled(self, run_id: str) -> RunSummary:
         """The run when it has ended or waits for something, or its state when the client's time is over."""
@@ -136,7 +136,7 @@ class McpEndpoint:
             pass
         return await ledger.summary(run_id)
 
-    async def _told(self, run: RunSummary) -> tuple[str, dict[str, Any]]:
+    async def _reply(self, run: RunSummary) -> tuple[str, dict[str, Any]]:
         found: dict[str, Any] = {"run_id": run.run_id, "status": run.status}
         match run.status:
             case "succeeded":

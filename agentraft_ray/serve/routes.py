@@ -1,39 +1,30 @@
-"""The routes under ``/v1``: runs, information about a store and its server, and event streams."""
+"""The routes under ``/v1``: runs, information about a store and its server, and streams of server-sent events."""
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+import json
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Annotated, Any, TypeVar
 
-from fastapi import APIRouter, Header, Query, Response
+from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
 from fastapi.responses import StreamingResponse
+from fastapi.security import HTTPBearer
+from pydantic import AfterValidator
 
 from agentraft_ray import __version__
 from agentraft_ray.cluster.offers import budget_of
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.ledger import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.result import RunStatusName
 from agentraft_ray.runtime.observers import place_of
-from agentraft_ray.serve.access import (
-    Decider,
-    IdempotencyKey,
-    InTurn,
-    Measured,
-    Reader,
-    RunPath,
-    Serving,
-    Streaming,
-    Submitter,
-    key_id,
-    refuse_pipeline,
-)
-from agentraft_ray.serve.approvals import answer, approve
-from agentraft_ray.serve.cases import CasePage, doubtful, label
-from agentraft_ray.serve.problems import problems
-from agentraft_ray.serve.requests import (
+from agentraft_ray.serve.auth import Principal, Scope, answer, approve
+from agentraft_ray.serve.schemas import (
     Accepted,
     Answer,
     Decision,
@@ -42,16 +33,163 @@ from agentraft_ray.serve.requests import (
     Forking,
     Label,
     PipelineView,
+    Refusal,
     Retrying,
     RunId,
     Submission,
     Whoami,
+    problem_of,
+    problems,
 )
-from agentraft_ray.serve.scores import MeasuredScore, measured_scores
 from agentraft_ray.serve.services import BreakerView, Services
-from agentraft_ray.serve.streams import EVENT_STREAM, frame, frames
+from agentraft_ray.serve.verifiers import CasePage, MeasuredScore, doubtful, label, measured_scores
+from agentraft_ray.verifier.calibration import Calibration
 
-__all__ = ["run_router", "store_router", "stream_router"]
+__all__ = ["Measured", "frame", "frames", "key_id", "run_router", "store_router", "stream_router"]
+
+_bearer = HTTPBearer(auto_error=False, description="a token of this server; the guard has looked at it before")  # for the document
+
+
+def _services(request: Request) -> Services:
+    services: Services = request.app.state.services
+    return services
+
+
+def _measured(request: Request) -> Mapping[str, Calibration]:
+    measured: Mapping[str, Calibration] = request.app.state.calibrations
+    return measured
+
+
+def _needs(scope: Scope) -> Callable[..., Principal]:
+    def principal(request: Request, _: Annotated[Any, Depends(_bearer)]) -> Principal:
+        asks: Principal = request.state.principal
+        if scope not in asks.scopes:
+            raise Refusal(403, "scope", f"token {asks.name!r} may {', '.join(sorted(asks.scopes))}, but this takes {scope!r}")
+        return asks
+
+    return principal
+
+
+Serving = Annotated[Services, Depends(_services)]
+Measured = Annotated[Mapping[str, Calibration], Depends(_measured)]
+Reader = Annotated[Principal, Depends(_needs("read"))]
+Submitter = Annotated[Principal, Depends(_needs("submit"))]
+Operator = Annotated[Principal, Depends(_needs("operate"))]
+
+
+async def _stream_slot(services: Serving, who: Reader) -> AsyncIterator[None]:
+    with services.streams.one(who.name):
+        yield
+
+
+async def _turn(request: Request, services: Serving, who: Reader) -> AsyncIterator[None]:
+    async with services.heavy.one(who.name):
+        if await request.is_disconnected():
+            raise Refusal(400, "gone", "the client has gone")
+        yield
+
+
+Streaming = Annotated[None, Depends(_stream_slot)]
+"""One of the event streams is the client's until it ends."""
+
+InTurn = Annotated[None, Depends(_turn)]
+"""The request takes much memory or time, so it waits for a slot, and keeps it until the answer is read."""
+
+RunPath = Annotated[
+    str,
+    Path(pattern=r"^~?[A-Za-z0-9._-]{1,128}$", description="the id of a run; write ~. and ~.. for . and ..", examples=["memo-17"]),
+    AfterValidator(lambda run_id: run_id.removeprefix("~")),
+]
+"""Browsers and clients take the ids ``.`` and ``..`` for parts of the path."""
+
+
+async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Principal:
+    if who.pipelines:
+        refuse_pipeline(who, (await services.ledger.summary(run_id)).pipeline)
+    return who
+
+
+def refuse_pipeline(who: Principal, pipeline: str) -> None:
+    """Raise Refusal where the token of who asks is for other pipelines."""
+    if not who.may_use(pipeline):
+        raise Refusal(403, "pipeline", f"token {who.name!r} is for runs of {', '.join(sorted(who.pipelines))}, not of {pipeline!r:.200}")
+
+
+Decider = Annotated[Principal, Depends(_decider)]
+"""An operator who may decide about the run in the path."""
+
+IdempotencyKey = Annotated[
+    str | None,
+    Header(
+        alias="Idempotency-Key",
+        pattern=r"^[\x21-\x7e]{1,255}$",
+        description="a new one for every action; repeating a request with the same one never repeats the action",
+    ),
+]
+
+
+def key_id(principal: Principal, key: str | None, *about: str) -> str:
+    """The id for a client's idempotency key, "" without one: the same key of another client, or for another action, gives another id."""
+    if key is None:
+        return ""
+    return "k-" + hashlib.sha256("\n".join((principal.name, *about, key)).encode()).hexdigest()[:24]
+
+
+T = TypeVar("T")
+
+EVENT_STREAM = "text/event-stream"
+_RETRY_MS = 1_000
+_END = object()
+
+
+def frame(kind: str, data: Any, event_id: str | None = None) -> bytes:
+    """One event as it is sent; JSON has no line breaks, so it is one line of data."""
+    head = f"id: {event_id}\n" if event_id is not None else ""
+    return f"{head}event: {kind}\ndata: {json.dumps(data, ensure_ascii=True, separators=(',', ':'))}\n\n".encode()
+
+
+async def frames(
+    source: AsyncIterator[T], encode: Callable[[T], bytes], heartbeat_s: float, closing: asyncio.Event
+) -> AsyncIterator[bytes]:
+    """The frames of a source. An ``end`` comes when it has ended, a ``problem`` when it failed; at `closing` the stream just stops,
+    and its client connects again elsewhere or later."""
+    yield f"retry: {_RETRY_MS}\n\n".encode()
+    closed = asyncio.create_task(closing.wait())
+    coming: asyncio.Task[Any] | None = None
+    try:
+        while True:
+            coming = coming or asyncio.create_task(_next(source))
+            await asyncio.wait({coming, closed}, timeout=heartbeat_s, return_when=asyncio.FIRST_COMPLETED)
+            if closed.done():
+                return
+            if not coming.done():
+                yield b": still here\n\n"
+                continue
+            item, coming = coming.result(), None
+            if item is _END:
+                yield frame("end", {})
+                return
+            yield encode(item)
+    except AgentRaftError as error:
+        yield frame("problem", problem_of(error).model_dump())
+    finally:
+        tasks = [task for task in (coming, closed) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        if coming is not None and not coming.cancelled():
+            coming.exception()  # the client has left
+        close = getattr(source, "aclose", None)
+        if close is not None:
+            await close()
+
+
+async def _next(source: AsyncIterator[Any]) -> Any:
+    try:
+        return await anext(source)
+    except StopAsyncIteration:
+        return _END
+
 
 _TEXT_CHARS = 65_536  # of an output, at a time
 
@@ -279,8 +417,6 @@ def _pipeline(name: str, spec: PlanSpec) -> PipelineView:
     ]
     return PipelineView(name=name, pipeline=spec.name, steps=len(spec.block) * spec.repeats, graph=graph)
 
-
-T = TypeVar("T")
 
 stream_router = APIRouter(prefix="/v1", tags=["streams"])
 

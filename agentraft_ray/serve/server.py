@@ -24,10 +24,10 @@ from uvicorn.server import ServerState
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve.app import create_app
+from agentraft_ray.serve.auth import VISITOR
 from agentraft_ray.serve.guard import SPARING, Rates, room_for
 from agentraft_ray.serve.services import Opening, Services
 from agentraft_ray.serve.settings import ServeSettings, with_token
-from agentraft_ray.serve.tokens import VISITOR
 
 __all__ = ["Address", "Connection", "Connections", "Server", "Waiting", "listening", "raise_files_limit", "run", "serving"]
 
@@ -77,8 +77,8 @@ class Server(uvicorn.Server):
         await super().shutdown(sockets)
 
     def _connection(self, waiting: Waiting) -> Connection:
-        patience_s = self._services.settings.patience_s
-        return Connection(waiting, patience_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+        client_timeout_s = self._services.settings.patience_s
+        return Connection(waiting, client_timeout_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
 
     def stop(self) -> None:
         """Stop accepting requests; streams end, and requests in progress are answered."""
@@ -91,14 +91,14 @@ class Server(uvicorn.Server):
         if not self._heeds_signals:
             yield
             return
-        before = {number: signal.signal(number, self._told) for number in (signal.SIGINT, signal.SIGTERM)}
+        before = {number: signal.signal(number, self._on_signal) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
             yield
         finally:
             for number, handler in before.items():
                 signal.signal(number, handler)
 
-    def _told(self, number: int, frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.force_exit = self.should_exit
         self.stop()
 
@@ -188,12 +188,12 @@ def raise_files_limit() -> None:
 
 
 class Connection(H11Protocol):
-    """One connection. It is closed when for `patience_s` seconds a request does not arrive whole, or nothing of an answer is read."""
+    """One connection. It is closed when for `client_timeout_s` seconds a request does not arrive whole, or nothing of an answer is read."""
 
-    def __init__(self, waiting: Waiting, patience_s: float, **words: Any) -> None:
+    def __init__(self, waiting: Waiting, client_timeout_s: float, **words: Any) -> None:
         super().__init__(**words)
         self._waiting = waiting
-        self._patience_s = patience_s
+        self._client_timeout_s = client_timeout_s
         self._has_begun = True  # to send a request; clients do that at once
         self._deadline: asyncio.TimerHandle | None = None
         self._unread = 0
@@ -267,7 +267,7 @@ class Connection(H11Protocol):
 
     def _expect(self) -> None:
         self._unread = self.transport.get_write_buffer_size()
-        self._deadline = self.loop.call_later(self._patience_s, self._look)
+        self._deadline = self.loop.call_later(self._client_timeout_s, self._look)
 
     def _expect_nothing(self) -> None:
         if self._deadline is not None:
@@ -293,12 +293,12 @@ class PendingConnection:
         self._others = others
         self._deadline: asyncio.TimerHandle | None = None
 
-    def expect(self, said: Callable[[], object], late: Callable[[], object], patience_s: float) -> None:
+    def expect(self, said: Callable[[], object], late: Callable[[], object], client_timeout_s: float) -> None:
         """Call `said` when something comes, or `late` if nothing does."""
         loop = asyncio.get_running_loop()
         self._others.add(self)
         loop.add_reader(self.socket, said)
-        self._deadline = loop.call_later(patience_s, late)
+        self._deadline = loop.call_later(client_timeout_s, late)
 
     def leave(self) -> None:
         """Expect nothing any more."""
@@ -348,10 +348,10 @@ class Waiting:
 class Connections:
     """Accepts connections, at most `connections_max` at a time. When all are taken, one that only waits makes room for the next."""
 
-    def __init__(self, state: ServerState, connections_max: int, patience_s: float, make: Callable[[Waiting], Connection]) -> None:
+    def __init__(self, state: ServerState, connections_max: int, client_timeout_s: float, make: Callable[[Waiting], Connection]) -> None:
         self._state = state
         self._connections_max = connections_max
-        self._patience_s = patience_s
+        self._client_timeout_s = client_timeout_s
         self._make = make
         self._waiting = Waiting()
         self._newcomers = set[PendingConnection]()
@@ -395,7 +395,7 @@ class Connections:
                 newcomer.socket.close()
                 return
         self._waiting.add(newcomer)
-        newcomer.expect(partial(self._let_in, newcomer), partial(self._turn_away, newcomer), self._patience_s)
+        newcomer.expect(partial(self._let_in, newcomer), partial(self._turn_away, newcomer), self._client_timeout_s)
 
     def _turn_away(self, newcomer: PendingConnection) -> None:
         self._waiting.discard(newcomer)

@@ -25,7 +25,7 @@ from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.logs import is_partial
-from agentraft_ray.serve.approvals import Approvers
+from agentraft_ray.serve.auth import Approvers
 from agentraft_ray.serve.guard import RequestSlots, Shares
 from agentraft_ray.serve.settings import ServeSettings
 
@@ -72,14 +72,14 @@ def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
 
     Imports the pipelines now. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable.
     """
-    offers = {name: offer(one.path, one.verifier, one.run_settings()) for name, one in settings.pipelines.items()}
+    references = {name: offer(one.path, one.verifier, one.run_settings()) for name, one in settings.pipelines.items()}
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         opened = store_of(store)
         await opened.open()
         ledger = Ledger(opened, seal_of(store), limits_of(store))
-        host: Host = LocalHost(ledger, offers, runs_max=settings.runs_max, adopt_s=settings.adopt_s) if offers else ReadOnlyHost()
+        host: Host = LocalHost(ledger, references, runs_max=settings.runs_max, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
         try:
             await host.open()
             yield Services(ledger, host, settings)
@@ -172,26 +172,28 @@ def refuse_alike(served: Mapping[str, CompiledPipeline]) -> None:
 
 
 class LocalHost:
-    """Drives runs in this process, over the store of `ledger`. `offers` = what may be submitted, by name.
+    """Drives runs in this process, over the store of `ledger`. `references` = what may be submitted, by name.
 
     Runs of these pipelines without an owner are resumed, wherever they started: at once, and again every `adopt_s` seconds.
     """
 
-    def __init__(self, ledger: Ledger, offers: Mapping[str, PipelineReference], *, runs_max: int = 20_000, adopt_s: float = 15.0) -> None:
+    def __init__(
+        self, ledger: Ledger, references: Mapping[str, PipelineReference], *, runs_max: int = 20_000, adopt_s: float = 15.0
+    ) -> None:
         self._ledger = ledger
-        self._offers = dict(offers)
+        self._references = dict(references)
         self._runs_max = runs_max
         self._adopt_s = adopt_s
-        refuse_alike({name: known.compiled for name, known in self._offers.items()})
-        self._coordinators = {known.fingerprint: self._coordinator(known) for known in self._offers.values()}
+        refuse_alike({name: known.compiled for name, known in self._references.items()})
+        self._coordinators = {known.fingerprint: self._coordinator(known) for known in self._references.values()}
         self._adopter: asyncio.Task[None] | None = None
         self._left_alone: set[str] = set()  # runs that this release cannot resume, each logged once
 
     async def open(self) -> None:
         """See `Host.open`."""
-        for known in self._offers.values():
+        for known in self._references.values():
             await keep(self._ledger.store, known)
-        if self._offers:
+        if self._references:
             self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
     async def close(self) -> None:
@@ -203,13 +205,13 @@ class LocalHost:
 
     def plans(self) -> Mapping[str, PlanSpec]:
         """See `Host.plans`."""
-        return {name: known.compiled.plan.spec for name, known in self._offers.items()}
+        return {name: known.compiled.plan.spec for name, known in self._references.items()}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
         """See `Host.start`. Raises StoreUnavailable also if so many runs are in progress that this one has to wait."""
-        known = self._offers.get(name)
+        known = self._references.get(name)
         if known is None:
-            raise not_served(name, self._offers)
+            raise not_served(name, self._references)
         if sum(coordinator.under_way for coordinator in self._coordinators.values()) >= self._runs_max:
             raise StoreUnavailable(f"{self._runs_max:,} runs are in progress here; submit again when some of them have ended", url="")
         handle = await self._coordinators[known.fingerprint].submit(task, run_id=run_id)

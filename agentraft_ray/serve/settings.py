@@ -14,7 +14,7 @@ from agentraft_ray.cluster.settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnOpen, RetryPolicy, Undecided
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
-from agentraft_ray.serve.tokens import Tokens, new_token, read_tokens
+from agentraft_ray.serve.auth import Tokens, new_token, read_tokens
 
 __all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "tokens_of", "with_token"]
 

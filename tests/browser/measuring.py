@@ -35,7 +35,7 @@ felt.timer = setInterval(() => {
   (document.activeElement.closest("#runs") ?? list).dispatchEvent(new KeyboardEvent("keydown", { key, bubbles: true }));
   requestAnimationFrame(() => setTimeout(() => felt.keys.push(performance.now() - began)));
 }, 250);
-import("/static/pulse.js").then((pulse) => pulse.onBeat((beat) => felt.records.push(beat.records_per_s)));
+import("/static/changes.js").then((changes) => changes.onUpdate((update) => felt.records.push(update.records_per_s)));
 felt.heap = performance.memory.usedJSHeapSize;
 """
 _END = """

@@ -24,11 +24,10 @@ from agentraft_ray import (
 )
 from agentraft_ray.cluster.offers import offer
 from agentraft_ray.ledger import Ledger
-from agentraft_ray.serve.approvals import Approval
+from agentraft_ray.serve.auth import Approval, new_token
 from agentraft_ray.serve.server import Address, serving
 from agentraft_ray.serve.services import Host, LocalHost, ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
-from agentraft_ray.serve.tokens import new_token
 from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(inbox_poll_s=0.02, drain_s=0.5, lease_ttl_s=2.0)

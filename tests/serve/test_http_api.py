@@ -34,11 +34,10 @@ from agentraft_ray.identity import digest
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from agentraft_ray.serve.app import create_app
-from agentraft_ray.serve.approvals import Approval, Approvers, approve
+from agentraft_ray.serve.auth import Approval, Approvers, approve, new_token, read_tokens
 from agentraft_ray.serve.guard import Rates
 from agentraft_ray.serve.services import LocalHost
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
-from agentraft_ray.serve.tokens import new_token, read_tokens
 from agentraft_ray.verifier import Calibration, CallableVerifier, LabelledCase
 from tests.serve.served import BOSS, HERE, LIMITS, READER, SENDER, TOKENS, frames_of, gate, memo, served
 
@@ -420,7 +419,7 @@ async def test_one_client_cannot_take_all_streams() -> None:
             assert answer.status_code == 200
 
 
-async def test_the_pulse_tells_what_moves() -> None:
+async def test_the_change_feed_lists_the_runs_that_changed() -> None:
     async with served() as server, server.client.stream("GET", "/v1/pulse") as answer:
         beats = frames_of(answer)
         assert (await anext(beats))["data"]["is_partial"] is True

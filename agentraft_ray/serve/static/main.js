@@ -3,7 +3,7 @@
 import { findToken, get, Problem, session } from "./api.js";
 import { breakersPage, verifiersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
-import * as pulse from "./pulse.js";
+import * as changes from "./changes.js";
 import { reviewPage } from "./review.js";
 import { runPage } from "./run.js";
 import { runsPage } from "./runs.js";
@@ -56,7 +56,7 @@ async function signIn() {
       session.token = values?.token.trim() ?? "";
     }
   }
-  pulse.start(state);
+  changes.start(state);
   await show();
 }
 

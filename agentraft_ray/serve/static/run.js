@@ -54,12 +54,12 @@ class RunPage {
   follow() {
     follow(`${this.path}/events`, {
       signal: this.signal,
-      take: () => this.news(),
-    }).then(() => this.news()).catch((error) => toast(error.message, "bad"));
+      take: () => this.readNew(),
+    }).then(() => this.readNew()).catch((error) => toast(error.message, "bad"));
   }
 
   // Events come in bursts: read the run once for each burst, one read at a time.
-  news() {
+  readNew() {
     this.isStale = true;
     if (this.timer) return;
     this.timer = setTimeout(async () => {
@@ -166,7 +166,7 @@ class RunPage {
         this.answered.set(wait.step + wait.digest, wait.digest);
         toast(missing ? `noted, and ${missing} more of you must say the same` : "answered");
         this.drawWaits();
-        this.news();
+        this.readNew();
       } catch (error) {
         button.disabled = false;
         toast(error.message, "bad");
@@ -193,7 +193,7 @@ class RunPage {
         this.answered.set(wait.step, wait.digest || "running");
         toast(missing ? `${wait.step}: noted, and ${`${missing} more of you`} must approve it` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
         this.drawWaits();
-        this.news();
+        this.readNew();
       } catch (error) {
         button.disabled = false;
         toast(error.message, "bad");
@@ -306,7 +306,7 @@ class RunPage {
       const done = await post(`${this.path}/retry`);
       toast(done.is_driven ? "It continues where it failed" : "Resume it to run it");
       this.follow();
-      this.news();
+      this.readNew();
     } catch (error) {
       toast(error.message, "bad");
     }
@@ -319,7 +319,7 @@ class RunPage {
     try {
       const done = await post(`${this.path}/cancel`);
       toast(done.is_ended ? "It has ended" : "It ends as soon as its coordinator reads the request");
-      this.news();
+      this.readNew();
     } catch (error) {
       toast(error.message, "bad");
     }

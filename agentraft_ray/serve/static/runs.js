@@ -2,7 +2,7 @@
 
 import { get, post, session } from "./api.js";
 import { ago, ask, badge, field, h, number, reason, replace, s, toast } from "./dom.js";
-import * as pulse from "./pulse.js";
+import * as changes from "./changes.js";
 
 const STATUSES = ["running", "waiting", "succeeded", "failed", "cancelled"];
 const PAGE = 200;
@@ -42,16 +42,16 @@ export async function runsPage(main, signal) {
       session.may("submit") && pipelines.length ? h("button", { type: "button", class: "main", id: "submit", onclick: () => submit(pipelines) }, "New run") : null),
     list.element);
 
-  const show = (beat) => {
-    replace(counts, [["running", beat.running], ["waiting", beat.waiting], ["succeeded", beat.succeeded], ["failed", beat.failed], ["cancelled", beat.cancelled]]
+  const show = (update) => {
+    replace(counts, [["running", update.running], ["waiting", update.waiting], ["succeeded", update.succeeded], ["failed", update.failed], ["cancelled", update.cancelled]]
       .map(([name, value]) => h("div", { class: `count is-${name}` }, h("dt", {}, name), h("dd", {}, number(value)))));
-    rate.textContent = `${number(beat.records_per_s, 1)} records/s · ${number(beat.ended_per_s, 1)} runs ended/s`;
-    const most = Math.max(1, ...pulse.history);
-    const points = pulse.history.map((value, at) => `${120 - pulse.history.length + at},${(29 - (27 * value) / most).toFixed(1)}`).join(" ");
+    rate.textContent = `${number(update.records_per_s, 1)} records/s · ${number(update.ended_per_s, 1)} runs ended/s`;
+    const most = Math.max(1, ...changes.history);
+    const points = changes.history.map((value, at) => `${120 - changes.history.length + at},${(29 - (27 * value) / most).toFixed(1)}`).join(" ");
     replace(spark, s("polyline", { points }));
   };
-  if (pulse.last) show(pulse.last);
-  const end = pulse.onBeat((beat) => { show(beat); list.take(beat); });
+  if (changes.last) show(changes.last);
+  const end = changes.onUpdate((update) => { show(update); list.take(update); });
   signal.addEventListener("abort", end);
   await list.reload();
 }
@@ -163,8 +163,8 @@ class RunList {
 
   // --- live --------------------------------------------------------------------------------------------------------------------
 
-  take(beat) {
-    for (const [runId, status, records] of beat.changed) {
+  take(update) {
+    for (const [runId, status, records] of update.changed) {
       const place = this.at.get(runId);
       if (place === undefined) {
         this.strangers.add(runId);

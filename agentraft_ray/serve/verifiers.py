@@ -1,19 +1,72 @@
-"""Outputs with doubtful verdicts, and their labels by people: both are in a file of cases that the settings name."""
+"""What the API reports about verifiers: counts from the logs, figures from calibration files, and doubtful cases that people label."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, fields
 from pathlib import Path
 
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.serve.problems import Refusal
-from agentraft_ray.serve.requests import Label
+from agentraft_ray.ledger import VerifierScore
+from agentraft_ray.serve.schemas import Label, Refusal
+from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration.cases import LabelledCase, cases_in, is_in_doubt, keep_label
+from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.prompt import compact, request_text
 from agentraft_ray.verifier.untrusted_text import coded, written_out
 
-__all__ = ["CasePage", "CaseView", "doubtful", "label"]
+__all__ = ["CasePage", "MeasuredScore", "calibrations_of", "doubtful", "label", "measured_scores"]
+
+
+@dataclass(frozen=True, slots=True)
+class ShareView:
+    """A share of `cases` with its 95% interval."""
+
+    rate: float
+    low: float
+    high: float
+    cases: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeasuredScore(VerifierScore):
+    """A score, with what the calibration that its certificates name has measured; None where this server has not got that file.
+    `is_complete`: all logs of the store are counted."""
+
+    recall: ShareView | None = None
+    false_positives: ShareView | None = None
+    measured_at: float = 0.0
+    is_complete: bool = True
+
+
+def calibrations_of(files: Iterable[Path]) -> dict[str, Calibration]:
+    """Calibrations by their versions. Raises InvalidConfig for a file that is none."""
+    return {found.version: found for found in map(Calibration.load, files)}
+
+
+def measured_scores(
+    scores: Iterable[VerifierScore], calibrations: Mapping[str, Calibration], *, is_complete: bool = True
+) -> list[MeasuredScore]:
+    """Scores beside what was measured."""
+    return [_measured(score, calibrations.get(score.calibration), is_complete) for score in scores]
+
+
+def _measured(score: VerifierScore, calibration: Calibration | None, is_complete: bool) -> MeasuredScore:
+    words = {field.name: getattr(score, field.name) for field in fields(score)} | {"is_complete": is_complete}
+    if calibration is None:
+        return MeasuredScore(**words)
+    return MeasuredScore(
+        **words,
+        recall=_share(calibration.recall),
+        false_positives=_share(calibration.false_positives),
+        measured_at=calibration.measured_at.timestamp(),
+    )
+
+
+def _share(share: Proportion) -> ShareView | None:
+    return None if share.rate is None else ShareView(share.rate, share.low, share.high, share.of)
+
 
 _CHARS_MAX = 16_000  # of an output, and of what was given
 
@@ -56,15 +109,15 @@ async def doubtful(file: Path | None, start: int, limit: int) -> CasePage:
 
 def _page(file: Path, start: int, limit: int) -> CasePage:
     found: list[CaseView] = []
-    total, following = 0, None
+    total, next_start = 0, None
     for position, case in enumerate(cases_in(file)):
         if is_in_doubt(case):
             total += 1
             if position >= start and len(found) < limit:
                 found.append(_view(case))
-            elif position >= start and following is None:
-                following = position
-    return CasePage(cases=tuple(found), next=following, total=total)
+            elif position >= start and next_start is None:
+                next_start = position
+    return CasePage(cases=tuple(found), next=next_start, total=total)
 
 
 def _view(case: LabelledCase) -> CaseView:
@@ -77,14 +130,14 @@ def _view(case: LabelledCase) -> CaseView:
         attempt=attempt,
         label=case.expected,
         origin=case.origin,
-        doubt=_shown(case.doubt),
-        given=_shown(given),
-        output=_shown(output),
+        doubt=_excerpt(case.doubt),
+        given=_excerpt(given),
+        output=_excerpt(output),
         is_cut=max(len(given), len(output)) > _CHARS_MAX,
     )
 
 
-def _shown(text: str) -> str:
+def _excerpt(text: str) -> str:
     return written_out(text[:_CHARS_MAX].replace("\r\n", "\n"), coded)
 
 

@@ -9,7 +9,7 @@ export const history = []; // records per second, one number per update
 const HISTORY_MAX = 120;
 export let last = null;
 
-export function onBeat(listener) {
+export function onUpdate(listener) {
   listeners.add(listener);
   return () => listeners.delete(listener);
 }
