@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 
 from agentraft_ray.cli.options import RunOptions, by_option, json_option, ledger_of, run_options, store_options
-from agentraft_ray.cli.printing import Printer
+from agentraft_ray.cli.output import Printer
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint.base import RunStore

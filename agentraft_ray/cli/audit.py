@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agentraft_ray.cli.exit_codes import FAILED, OK
 from agentraft_ray.cli.options import Duration, json_option, ledger_of, store_options
-from agentraft_ray.cli.printing import Printer, count
+from agentraft_ray.cli.output import FAILED, OK, Printer, count
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint import PruneReport

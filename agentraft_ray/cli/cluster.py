@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray.cli.exit_codes import FAILED, OK
 from agentraft_ray.cli.options import json_option, store_options
-from agentraft_ray.cli.printing import Printer, count
+from agentraft_ray.cli.output import FAILED, OK, Printer, count
 from agentraft_ray.cluster.signals import until_told
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.private_files import open_private, private_folder

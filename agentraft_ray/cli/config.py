@@ -1,20 +1,52 @@
-"""Commands about the command line itself: its settings and its completion."""
+"""Commands that set up a project: init, config and completion."""
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 from click.shell_completion import get_completion_class
 
 from agentraft_ray.cli.options import json_option
-from agentraft_ray.cli.printing import Printer
+from agentraft_ray.cli.output import Printer
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.settings import Setting
 
-__all__ = ["completion", "config"]
+__all__ = ["completion", "config", "init"]
+
+_TEMPLATE = Path(__file__).parent / "project"
+_NAMES = {"gitignore": ".gitignore", "pipeline.py.txt": "pipeline.py", "test_pipeline.py.txt": "test_pipeline.py"}
+
+
+@click.command()
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@json_option
+def init(directory: Path, printer: Printer) -> None:
+    """Create a project: a pipeline of three steps that runs at once, a test of it, and the settings to serve it.
+
+    \b
+    Examples:
+      agentraft init demo && cd demo
+      agentraft run memo --goal "rollbacks"
+    """
+    made = []
+    files = {file: directory / _NAMES.get(file.name, file.name) for file in sorted(_TEMPLATE.iterdir()) if file.is_file()}
+    there = [str(target) for target in files.values() if target.exists()]
+    if there:
+        raise click.UsageError(f"{there[0]} is there already; choose another directory")
+    directory.mkdir(parents=True, exist_ok=True)
+    for source, target in files.items():
+        target.write_text(source.read_text())
+        made.append(str(target))
+    if printer.as_json:
+        printer.document({"directory": str(directory), "files": made})
+        return
+    for name in made:
+        printer.line(f"  {name}")
+    printer.line(f'\ncd {directory}\nagentraft run memo --goal "rollbacks"')
 
 
 @click.group()
@@ -46,7 +78,7 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
     found = {"store and cluster": explain_here(), "serve": explain(ServeSettings)}
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
-        printer.document({names[title]: {one.name: _shown(one, sources) for one in settings} for title, settings in found.items()})
+        printer.document({names[title]: {one.name: _displayed(one, sources) for one in settings} for title, settings in found.items()})
         return
     for title, settings in found.items():
         printer.line(f"[{title}]")
@@ -74,7 +106,7 @@ def completion(shell: str) -> None:
     click.echo(found(cli, {}, "agentraft", "_AGENTRAFT_COMPLETE").source())
 
 
-def _shown(setting: Setting, sources: bool) -> object:
+def _displayed(setting: Setting, sources: bool) -> object:
     value = setting.value if isinstance(setting.value, int | float | str | bool | None) else _plain(setting.value)
     return {"value": value, "source": setting.source, "meaning": setting.meaning} if sources else value
 

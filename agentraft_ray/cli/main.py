@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 import click
 
 from agentraft_ray import __version__
-from agentraft_ray.cli.exit_codes import EXIT_CODES, FAILED, OK, USAGE
+from agentraft_ray.cli.output import EXIT_CODES, FAILED, OK, USAGE
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline, VerifierUnavailable
 
 __all__ = ["main"]
 
 
-class _Known(NamedTuple):
+class _Command(NamedTuple):
     """A command: where it is, and what it does in a line."""
 
     module: str
@@ -25,40 +25,40 @@ class _Known(NamedTuple):
     help: str
 
 
-_COMMANDS: dict[str, dict[str, _Known]] = {
+_COMMANDS: dict[str, dict[str, _Command]] = {
     "Run": {
-        "init": _Known("init", "init", "Make a project that runs."),
-        "run": _Known("run", "run", "Run a pipeline on a task, or on a file of tasks."),
-        "resume": _Known("run", "resume", "Resume a run from its log."),
-        "retry": _Known("run", "retry", "Try a run again that has failed."),
+        "init": _Command("config", "init", "Make a project that runs."),
+        "run": _Command("run", "run", "Run a pipeline on a task, or on a file of tasks."),
+        "resume": _Command("run", "resume", "Resume a run from its log."),
+        "retry": _Command("run", "retry", "Try a run again that has failed."),
     },
     "Look": {
-        "ls": _Known("show", "ls", "List runs, newest first."),
-        "show": _Known("show", "show", "Show one run: its steps, verdicts and log."),
-        "tail": _Known("show", "tail", "Follow the events of a run."),
-        "monitor": _Known("serve", "monitor", "Show runs in a browser."),
+        "ls": _Command("show", "ls", "List runs, newest first."),
+        "show": _Command("show", "show", "Show one run: its steps, verdicts and log."),
+        "tail": _Command("show", "tail", "Follow the events of a run."),
+        "monitor": _Command("serve", "monitor", "Show runs in a browser."),
     },
     "Decide": {
-        "approve": _Known("approve", "approve", "Approve what a run waits for."),
-        "deny": _Known("approve", "deny", "Refuse what a run waits for."),
-        "answer": _Known("approve", "answer", "Answer a question that a step of a run asks."),
-        "cancel": _Known("approve", "cancel", "End a run."),
-        "fork": _Known("approve", "fork", "Begin a new run that shares the first steps of another."),
+        "approve": _Command("approve", "approve", "Approve what a run waits for."),
+        "deny": _Command("approve", "deny", "Refuse what a run waits for."),
+        "answer": _Command("approve", "answer", "Answer a question that a step of a run asks."),
+        "cancel": _Command("approve", "cancel", "End a run."),
+        "fork": _Command("approve", "fork", "Begin a new run that shares the first steps of another."),
     },
     "Care": {
-        "audit": _Known("audit", "audit", "Check logs: hash chain, certificates, outputs."),
-        "prune": _Known("audit", "prune", "Remove the logs of finished runs."),
-        "doctor": _Known("doctor", "doctor", "Say what is missing here, and how to fix it."),
-        "bench": _Known("bench", "bench", "Measure the store and the runtime here."),
-        "config": _Known("config", "config", "Show the settings and where they come from."),
+        "audit": _Command("audit", "audit", "Check logs: hash chain, certificates, outputs."),
+        "prune": _Command("audit", "prune", "Remove the logs of finished runs."),
+        "doctor": _Command("doctor", "doctor", "Say what is missing here, and how to fix it."),
+        "bench": _Command("doctor", "bench", "Measure the store and the runtime here."),
+        "config": _Command("config", "config", "Show the settings and where they come from."),
     },
     "Train": {
-        "verifier": _Known("verifier", "verifier", "Make a small verifier of your own, and measure it."),
+        "verifier": _Command("verifier", "verifier", "Make a small verifier of your own, and measure it."),
     },
     "Serve": {
-        "serve": _Known("serve", "serve", "Serve the HTTP API and the monitor."),
-        "cluster": _Known("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
-        "completion": _Known("config", "completion", "Print the completion script of a shell."),
+        "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
+        "cluster": _Command("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
+        "completion": _Command("config", "completion", "Print the completion script of a shell."),
     },
 }
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray.cli.printing import Printer
+from agentraft_ray.cli.output import Printer
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.settings import ClusterSettings

@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray.checkpoint.as_json import output_as_json
-from agentraft_ray.cli.exit_codes import INTERRUPTED, exit_of, worst
 from agentraft_ray.cli.options import RunOptions, budget_option, by_option, json_option, pair, run_options, store_options
-from agentraft_ray.cli.printing import Printer, clean, count, echo, only_results_on_stdout
+from agentraft_ray.cli.output import INTERRUPTED, Printer, clean, count, echo, exit_of, only_results_on_stdout, worst
 from agentraft_ray.cli.show import event_line
 from agentraft_ray.cluster.progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray.cli.options import json_option, store_options
-from agentraft_ray.cli.printing import Printer
+from agentraft_ray.cli.output import Printer
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:

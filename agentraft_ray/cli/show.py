@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from agentraft_ray.cli.options import json_option, ledger_of, store_options
-from agentraft_ray.cli.printing import Printer, ago, as_json, count
+from agentraft_ray.cli.output import Printer, ago, as_json, count
 from agentraft_ray.protocol.records import in_words
 
 if TYPE_CHECKING:
@@ -85,17 +85,17 @@ def ls(
                 runs += page.runs
             return runs, page.next
 
-    runs, following = asyncio.run(read())
+    runs, next_page = asyncio.run(read())
     if printer.as_json:
-        printer.document({"runs": runs, "next": following})
+        printer.document({"runs": runs, "next": next_page})
         return
     if not runs:
         where = _where(place)
         printer.note(f"no such runs in {where}" if status or pipeline or text else f"no runs in {where} yet; `agentraft run` makes one")
         return
     printer.table(("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in runs])
-    if following is not None:
-        printer.note(f"there are more: --after {following}, or --all")
+    if next_page is not None:
+        printer.note(f"there are more: --after {next_page}, or --all")
 
 
 @click.command()

@@ -25,8 +25,8 @@ import click
 import pytest
 
 from agentraft_ray import Pipeline, RunResult, Step, Task, wrap
-from agentraft_ray.cli.exit_codes import worst
 from agentraft_ray.cli.main import cli
+from agentraft_ray.cli.output import worst
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig, RunNotFound
 from agentraft_ray.runtime.compiled_pipeline import RunSettings

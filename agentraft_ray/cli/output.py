@@ -1,7 +1,4 @@
-"""What commands print: JSON documents for programs, tables and lines for people, colours only on a terminal.
-
-Texts of runs come from models and other people; none of their control characters reaches a terminal.
-"""
+"""The output of commands: exit codes, JSON documents for programs, tables and lines for people, colours only on a terminal."""
 
 from __future__ import annotations
 
@@ -9,16 +6,78 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
 from typing import Any
 
 import click
 import msgspec
 
+from agentraft_ray.result import RunResult
 from agentraft_ray.verifier.untrusted_text import coded, written_out
 
-__all__ = ["Printer", "ago", "as_json", "clean", "count", "echo", "only_results_on_stdout"]
+__all__ = [
+    "APPROVAL",
+    "EXIT_CODES",
+    "FAILED",
+    "INTERRUPTED",
+    "OK",
+    "USAGE",
+    "Printer",
+    "ago",
+    "as_json",
+    "clean",
+    "count",
+    "echo",
+    "exit_of",
+    "only_results_on_stdout",
+    "worst",
+]
+
+OK = 0
+FAILED = 1
+USAGE = 2
+APPROVAL = 3
+STOPPED = 4
+SUSPENDED = 5
+INTERRUPTED = 130
+
+EXIT_CODES = """\b
+Exit codes:
+  0    it succeeded
+  1    a run failed or was cancelled, or an audit or a check found something
+  2    the command cannot be understood, or a setting cannot be
+  3    a run waits for an approval
+  4    a breaker or a budget has stopped a run
+  5    a run was suspended: it waits for a verifier or the store; resume it
+  130  interrupted; the runs in progress were suspended
+"""
+
+_STOPPED_BY = frozenset({"CircuitBreakerOpen", "BudgetExhausted"})
+_BY_SEVERITY = (INTERRUPTED, FAILED, STOPPED, SUSPENDED, APPROVAL, OK)
+
+
+def exit_of(result: RunResult) -> int:
+    """The exit code that says how a run ended."""
+    if result.success:
+        return OK
+    if result.status != "waiting":
+        return STOPPED if result.error_kind in _STOPPED_BY else FAILED
+    kinds = {wait.kind for wait in result.waits}
+    if kinds & {"approval", "answer"}:
+        return APPROVAL
+    return STOPPED if "breaker" in kinds else SUSPENDED
+
+
+def worst(codes: Iterable[int]) -> int:
+    """The one that says most of several runs."""
+    found = set(codes)
+    return next((code for code in _BY_SEVERITY if code in found), OK)
+
+
+# What commands print: JSON documents for programs, tables and lines for people, colours only on a terminal.
+#
+# Texts of runs come from models and other people; none of their control characters reaches a terminal.
 
 _STYLES = {
     "succeeded": "green",
