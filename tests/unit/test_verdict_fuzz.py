@@ -8,8 +8,8 @@ import re
 import pytest
 
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.testing.verdict_fuzz import fuzz, is_one_strict_pass, main
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
+from tests.unit.verdict_fuzz import fuzz, is_one_strict_pass, main
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -14,9 +14,9 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.injections import ATTACKS, Attack, Place, attacked
-from agentraft_ray.testing.obedient import ObedientModel, QuotingModel, instructions_in
 from agentraft_ray.verifier import PROMPT_VERSION, LLMVerifier, VerifyInput, prompt, untrusted_text
 from agentraft_ray.verifier.untrusted_text import visible
+from tests.unit.obedient_models import ObedientModel, QuotingModel, instructions_in
 
 REQUEST = VerifyInput(
     Task("Describe the cities of Italy", {"city": "Rome"}, id="t"),

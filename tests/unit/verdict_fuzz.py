@@ -1,4 +1,4 @@
-"""A fuzzer for the parser of verdicts: ``python -m agentraft_ray.testing.verdict_fuzz --iterations 1000000 --seed 0``.
+"""A fuzzer for the parser of verdicts: ``python -m tests.unit.verdict_fuzz --iterations 1000000 --seed 0``.
 
 Each is made of verdicts and pieces of verdicts by random changes. The parser must answer every reply without raising, and may call one a
 pass only if independent readers find exactly one strict, passing verdict in it and no trace of another, or nothing but an object that says
@@ -145,7 +145,7 @@ def _changed(reply: str, rng: random.Random) -> str:
 
 def main(words: list[str] | None = None) -> int:
     """Run the command; the exit status."""
-    parser = argparse.ArgumentParser("python -m agentraft_ray.testing.verdict_fuzz", description="Fuzz the parser of verdicts.")
+    parser = argparse.ArgumentParser("python -m tests.unit.verdict_fuzz", description="Fuzz the parser of verdicts.")
     parser.add_argument("--iterations", type=int, default=1_000_000)
     parser.add_argument("--seed", type=int, default=0)
     asked = parser.parse_args(words)
