@@ -1,5 +1,5 @@
 """The answers of a real agent: recorded ones, or those of any OpenAI-compatible server, which are banked with their truth before they are
-used: a run that was killed goes on where it was, and another one with the same bank asks for nothing twice.
+used: a run that was killed resumes where it was, and another one with the same bank asks for nothing twice.
 """
 
 from __future__ import annotations
@@ -14,8 +14,7 @@ from pathlib import Path
 from typing import IO, Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
-from benchmarks.agents.families import FAMILIES, SHOTS, Family, Item, is_right
-from benchmarks.agents.scenarios import RecordedSource, Source
+from benchmarks.agents.scenarios import FAMILIES, SHOTS, Family, Item, RecordedSource, Source, is_right
 
 __all__ = ["RECORDED", "RECORDED_BY", "AgentGone", "Answer", "Answers", "Api", "Banked", "Recorded", "Served"]
 
@@ -115,14 +114,14 @@ class Banked:
         self._open: dict[tuple[str, str, int], asyncio.Future[str]] = {}
 
     async def close(self) -> None:
-        """Let go of the agent and the bank."""
+        """Close the agent and the bank."""
         self._bank.close()
         await self._client.close()
 
     async def get(self, family: Family, item: Item, sample: int, hint: str | None = None, trial: int = 0) -> Answer:
-        """Raises AgentGone. A hint stands as a note before the request."""
-        shown = item if hint is None else Item(f"Note: {' '.join(hint.split())}\n{item.request}", item.gold)
-        prompt = family.prompt(shown, family.items(_SHOTS_SEED, SHOTS, _SHOTS))
+        """Raises AgentGone. A hint becomes a note before the request."""
+        hinted = item if hint is None else Item(f"Note: {' '.join(hint.split())}\n{item.request}", item.gold)
+        prompt = family.prompt(hinted, family.items(_SHOTS_SEED, SHOTS, _SHOTS))
         key = (self._served.generator, hashlib.sha256(prompt.encode()).hexdigest()[:24], sample)
         if key not in self._known:
             if key not in self._open:
@@ -130,7 +129,7 @@ class Banked:
             output = await self._open[key]
             if key not in self._known:
                 self._known[key] = output
-                line = {"key": key, "family": family.name, "request": shown.request, "gold": shown.gold, "output": output}
+                line = {"key": key, "family": family.name, "request": hinted.request, "gold": hinted.gold, "output": output}
                 self._bank.write(json.dumps(line, ensure_ascii=False).encode() + b"\n")
                 self._bank.flush()
         return Answer(self._known[key], is_right(item, self._known[key]))
@@ -144,8 +143,10 @@ class Banked:
             else:
                 found = await self._client.chat.completions.create(messages=[{"role": "user", "content": _CHAT + prompt}], **shared)
                 text = (found.choices[0].message.content or "").strip()
-        except Exception as problem:  # the boundary: it may be anybody's server
-            raise AgentGone(f"the agent does not answer ({type(problem).__name__}: {problem}); the same command goes on later") from problem
+        except Exception as problem:  # a foreign server may fail in any way
+            raise AgentGone(
+                f"the agent does not answer ({type(problem).__name__}: {problem}); repeat the command later to resume"
+            ) from problem
         return str(text.split("\n", 1)[0].strip())
 
 

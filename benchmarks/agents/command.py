@@ -14,9 +14,8 @@ import msgspec
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.agents.answers import Served
-from benchmarks.agents.layers import LAYERS, Layer
 from benchmarks.agents.scenarios import SCENARIOS
-from benchmarks.agents.trials import Ended, Stage, alone, launched, let_go, play, refused_in, wrapped
+from benchmarks.agents.trials import LAYERS, Ended, Layer, Stage, alone, close_agent, launched, play, refused_in, wrapped
 from benchmarks.faults.scenario import Outcome, check_count
 from benchmarks.terminal import heading, progress_on, share, table, wilson
 
@@ -33,7 +32,7 @@ Cases and first answers are the same under every layer.
 
 By itself the program replays 2,400 recorded answers of a model of 135M. With --url
 the agent is any model of an OpenAI-compatible server and answers new requests. Every
-answer is banked: the same bank goes on where it was.
+answer is banked: a run with the same bank resumes.
 """
 _EXAMPLES = """\
 examples:
@@ -130,7 +129,7 @@ async def _here(
             with progress_on(f"{stage.name}, {name}") as progress:
                 async with wrapped(stage, layer, options.retries) as coordinator:
                     found[stage.name, name] = await play(coordinator, stage, name, trials, progress)
-    await let_go(stages[0].served)
+    await close_agent(stages[0].served)
     return found, layers
 
 

@@ -1,14 +1,14 @@
-"""Keeps runs under way on a live cluster while the faults of a plan strike; then reads the logs and the tally, and judges.
+"""Keeps runs going on a live cluster while the faults of a plan strike. Then audits the logs and the tally, without asking the library.
 
 What goes wrong, and in which order, is a function of the seed alone. How far the runs have got when a fault strikes depends on the machine,
 so the same seed gives the same plan, not the same interleaving. A fault counts only if it hit work in flight (of a run that had not ended):
 
-- "worker", "verifier" (SIGKILL): an execution, or a verdict, was under way in that very process;
-- "coordinator" (SIGKILL): an execution or a verdict for a run of that shard was under way;
+- "worker", "verifier" (SIGKILL): an execution, or a verdict, was in flight in that very process;
+- "coordinator" (SIGKILL): an execution or a verdict for a run of that shard was in flight;
 - "store" (SIGKILL of the store actor), "breaker" (SIGKILL), "server" (SIGKILL of the store server), "stall" (SIGSTOP of the store server
-  for longer than the client's time-out of 5 s, then SIGCONT), "flush" (SCRIPT FLUSH): an execution or a verdict was under way anywhere;
+  for longer than the client's time-out of 5 s, then SIGCONT), "flush" (SCRIPT FLUSH): an execution or a verdict was in flight anywhere;
 - "zombie" (SIGSTOP of a coordinator until another one has claimed one of its runs, then SIGCONT): as "coordinator", and such a
-  claim stands in the log;
+  claim is in the log;
 - "die", "hang", "huge", "unpicklable" (a step dies after its side effect, hangs, returns 10 MB, raises what does not pickle): it
   happened, as its own note in the tally says; it is work in flight itself.
 """
@@ -22,7 +22,7 @@ import random
 import threading
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Self
@@ -32,23 +32,30 @@ import msgspec
 import redis
 
 from agentraft_ray import RunResult, Task
+from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.identity import digest
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.protocol.records import AttemptFailed, Record, RolledBack, RunFinished, StepCommitted
+from agentraft_ray.protocol.state import fold
 from agentraft_ray.runtime.logs import RunLogs
-from benchmarks.chaos.audit import Audited, Case, audit
+from agentraft_ray.taxonomy import FailureCause
 from benchmarks.chaos.strikes import SHARDS, VERIFIERS, WORKERS, Fault, Strike, Striker, Watch
-from benchmarks.chaos.tally import TROUBLE, Line, Tally, read_all
-from benchmarks.chaos.work import GOAL, PIPELINE, TROUBLES, expected_values, inputs_of
+from benchmarks.chaos.work import BEGAN, GOAL, JUDGED, PIPELINE, TROUBLE, TROUBLES, Line, Tally, expected_values, inputs_of, read_all
 from benchmarks.terminal import paragraph
 
 __all__ = [
     "FAILURE_THRESHOLD",
     "MAX_RETRIES",
+    "Audited",
+    "Case",
     "Findings",
     "Runs",
+    "audit",
     "cases",
     "faults",
     "judge",
@@ -58,6 +65,171 @@ __all__ = [
     "trouble_of",
 ]
 
+# What must hold, judged from the logs on the server and the outside tally; never from what the library says about itself.
+#
+# The results that the program received are compared with the logs too: they must not say more than the logs.
+
+KINDS = ("lost runs", "lost commits", "doubled commits", "unverified commits", "steps run again", "wrong outputs", "false reports")
+
+
+@dataclass(frozen=True)
+class Case:
+    """All that is known of one run. `records` as they are in the store, oldest first, empty where it has none.
+
+    `expected` = the values of its steps as an undisturbed pipeline gives them; `must_fail` = one of its steps returns what no log
+    takes. `head` = the end of its hash chain as the store has it. `seen` = (index, digest of the last stored record) as observed
+    during the campaign. `reported` = the result that the program received, "" for nothing.
+    """
+
+    run: str
+    pipeline: Pipeline
+    records: Sequence[tuple[Record, bytes]]
+    lines: Sequence[Line]
+    expected: Mapping[str, str]
+    must_fail: bool = False
+    head: bytes = b""
+    seen: Sequence[tuple[int, bytes]] = ()
+    reported: str = ""
+
+
+class Audited(msgspec.Struct):
+    """Counts, and the violations of each kind, which must be empty."""
+
+    runs: int = 0
+    commits: int = 0
+    rejections: int = 0
+    rollbacks: int = 0
+    executions: int = 0
+    executed_again: int = 0  # of attempts whose outcome was not recorded when something died: allowed, steps run at least once
+    verdicts: int = 0
+    claims: int = 0
+    violations: dict[str, list[str]] = msgspec.field(default_factory=lambda: {kind: [] for kind in KINDS})
+
+    @property
+    def found(self) -> int:
+        """How many violations there are."""
+        return sum(map(len, self.violations.values()))
+
+
+def audit(cases: Iterable[Case], total: Audited | None = None) -> Audited:
+    """Judge all these runs, and add what was found to `total`."""
+    total = total if total is not None else Audited()
+    for case in cases:
+        _Judge(case, total).judge()
+    return total
+
+
+@dataclass
+class _Judge:
+    case: Case
+    total: Audited
+    commits: list[StepCommitted] = field(default_factory=list)
+
+    def judge(self) -> None:
+        case, total = self.case, self.total
+        total.runs += 1
+        began = [line for line in case.lines if line.kind == BEGAN]
+        total.executions += len(began)
+        total.executed_again += sum(count - 1 for count in Counter(line[2:5] for line in began).values())
+        total.verdicts += sum(line.kind == JUDGED for line in case.lines)
+        if not case.records:
+            self._violation("lost runs", "it was submitted and is not in the store")
+            return
+        records = [record for record, _ in case.records]
+        self.commits = [record for record in records if isinstance(record, StepCommitted)]
+        total.commits += len(self.commits)
+        kinds = Counter(type(record).__name__ for record in records)
+        total.rejections += kinds["AttemptRejected"]
+        total.rollbacks += kinds["RolledBack"]
+        total.claims += kinds["OwnerClaimed"]
+        self._judge_log()
+        self._judge_end(records)
+        self._judge_history()
+        self._judge_verdicts()
+        self._judge_executions(began)
+
+    def _judge_log(self) -> None:
+        """The fold checks the hash chain, and that each certificate is a passing one and covers exactly its commit."""
+        try:
+            if fold(self.case.run, self.case.records).head != self.case.head:
+                self._violation("lost commits", "its hash chain does not end in the head that the store holds")
+        except AgentRaftError as error:
+            self._violation("lost commits", f"its log does not fold: {error}")
+        for (step, lineage), times in Counter((one.certificate.step, one.certificate.lineage) for one in self.commits).items():
+            if times > 1:
+                self._violation("doubled commits", f"step {self._name(step)}, lineage {lineage}, was committed {times} times")
+
+    def _judge_end(self, records: Sequence[Record]) -> None:
+        case, last = self.case, records[-1]
+        outcome = last.outcome if isinstance(last, RunFinished) else f"not finished, its log ends in {type(last).__name__}"
+        too_large = any(isinstance(record, AttemptFailed) and record.cause == FailureCause.TOO_LARGE.value for record in records)
+        wanted = "failed" if case.must_fail else "succeeded"
+        if outcome != wanted or too_large != case.must_fail:
+            why = f": {last.error.message}" if isinstance(last, RunFinished) and last.error is not None else ""
+            self._violation("lost runs", f"it is {outcome}{why}; it should have {wanted}")
+        if case.reported and case.reported != outcome:
+            self._violation("false reports", f"the program received {case.reported!r}; it is {outcome}")
+        if not case.reported:
+            self._violation("lost runs", "the program never received its result")
+        self._judge_values(records, whole=outcome == "succeeded")
+
+    def _judge_values(self, records: Sequence[Record], *, whole: bool) -> None:
+        standing: dict[str, StepCommitted] = {}
+        for record in records:
+            if isinstance(record, StepCommitted):
+                standing[self._name(record.certificate.step)] = record
+            elif isinstance(record, RolledBack):
+                for removed, _ in record.removed:
+                    standing.pop(self._name(removed), None)
+        for step, commit in standing.items():
+            output = decode_output(commit.output.data) if commit.output.data is not None else None
+            if output is None or output["value"] != self.case.expected[step]:
+                self._violation("wrong outputs", f"step {step} has another output than in an undisturbed run")
+            elif output["draft"]:
+                self._violation("unverified commits", f"step {step}: a draft was committed, which the verifier rejects")
+        if whole:
+            for missing in self.case.expected.keys() - standing.keys():
+                self._violation("lost commits", f"it has succeeded without a commit of step {missing}")
+
+    def _judge_history(self) -> None:
+        for index, last in self.case.seen:
+            if index > len(self.case.records) or digest(self.case.records[index - 1][1]) != last:
+                self._violation("lost commits", f"its log had {index} records, the last of which is not there any more")
+
+    def _judge_verdicts(self) -> None:
+        passed = {(line.step, line.word.partition(":")[2]) for line in self.case.lines if line.kind == JUDGED and line.word[0] == "p"}
+        for commit in self.commits:
+            step = self._name(commit.certificate.step)
+            if commit.output.data is None or digest(commit.output.data) != commit.output.digest:
+                self._violation("unverified commits", f"step {step}: its output is not what its certificate covers")
+            elif (step, decode_output(commit.output.data)["value"]) not in passed:
+                self._violation("unverified commits", f"step {step} was committed, and no verifier has noted a pass of that output")
+
+    def _judge_executions(self, began: Sequence[Line]) -> None:
+        """An execution that begins after the commit of its step and lineage, or before those of its parents."""
+        committed: dict[tuple[str, int], float] = {}
+        first: dict[str, float] = {}
+        for commit in self.commits:
+            step = self._name(commit.certificate.step)
+            committed.setdefault((step, commit.certificate.lineage), commit.at)
+            first.setdefault(step, commit.at)
+        index = {self._name(position): position for position in range(len(self.case.pipeline))}
+        for line in began:
+            at = committed.get((line.step, line.lineage))
+            if at is not None and line.at > at:
+                text = f"{line.step}, lineage {line.lineage}, attempt {line.attempt}, ran {line.at - at:.3f} s after its commit"
+                self._violation("steps run again", f"step {text} at {at:.3f}, in process {line.pid}")
+            for parent in map(self._name, self.case.pipeline.parents(index[line.step])):
+                if first.get(parent, line.at + 1) > line.at:
+                    self._violation("lost commits", f"step {line.step} ran at {line.at:.3f}, before any commit of {parent} in the log")
+
+    def _name(self, step: int) -> str:
+        return self.case.pipeline.step_name(step)
+
+    def _violation(self, kind: str, text: str) -> None:
+        self.total.violations[kind].append(f"{self.case.run}: {text}")
+
+
 KILLED = ("coordinator", "worker", "verifier", "store", "breaker", "server")
 STALLED = ("stall", "zombie")
 KILL_P95_S, STALL_P95_S = 5.0, 3.0
@@ -65,7 +237,7 @@ MAX_RETRIES = 8  # killed workers and planned troubles use some up; a run must n
 FAILURE_THRESHOLD = 10_000  # a quarter of all first attempts is rejected on purpose; no breaker is to open for it
 
 _JUDGED_MIN = 50  # recoveries that make a p95; with fewer, one slow moment of the machine decides it, so it is shown and not judged
-_SHOWN = 5
+_LISTED_MAX = 5
 _LEASE_TTL_S = 4.0
 _AT_A_TIME = 10
 _STRUCK_SHARE = 0.8  # of the faults; the others are troubles of steps
@@ -88,7 +260,7 @@ class Findings(msgspec.Struct):
     strikes: list[Strike] = []
     troubles: dict[str, int] = {}
     audited: Audited = msgspec.field(default_factory=Audited)
-    stuck: list[str] = []  # what did not go on, or did not come back, in time
+    stuck: list[str] = []  # what did not resume, or did not come back, in time
     seconds: float = 0.0
 
     @property
@@ -117,7 +289,7 @@ def trouble_of(seed: int, number: int) -> tuple[str, str] | None:
 
 @dataclass
 class Runs:
-    """`trouble` says which step of a run misbehaves, by the run's number. `told` = what the program heard of a run's end, `seen` = how
+    """`trouble` says which step of a run misbehaves, by the run's number. `reported` = the result of each run, `seen` = how
     long its log was at times, and the digest of the last record then."""
 
     tally: Path
@@ -126,7 +298,7 @@ class Runs:
     prefix: str = "chaos"
     enough: threading.Event = field(default_factory=threading.Event)
     made: dict[str, tuple[str, str] | None] = field(default_factory=dict)
-    told: dict[str, str] = field(default_factory=dict)
+    reported: dict[str, str] = field(default_factory=dict)
     seen: dict[str, list[tuple[int, bytes]]] = field(default_factory=lambda: defaultdict(list))
 
     @classmethod
@@ -146,13 +318,13 @@ class Runs:
             yield Task(GOAL, inputs_of(self.tally, trouble), run)
 
     def take(self, result: RunResult) -> None:
-        """A run has ended, as the program is told."""
+        """The program has received the result of a run."""
         is_over = result.status in {"succeeded", "failed"}
-        self.told[result.task_id] = result.status if is_over else f"{result.status}: {result.error}"
+        self.reported[result.task_id] = result.status if is_over else f"{result.status}: {result.error}"
 
     def live(self) -> set[str]:
-        """The runs under way."""
-        return self.made.copy().keys() - self.told.copy().keys()  # copies: another thread hands out and takes in
+        """The runs in flight."""
+        return self.made.copy().keys() - self.reported.copy().keys()  # copies: another thread hands out and takes in
 
 
 class _Campaign:
@@ -208,7 +380,7 @@ class _Campaign:
     async def _strike(self, striker: Striker, watch: Watch, fault: Fault) -> None:
         strike = await striker.strike(fault)
         self.found.strikes.append(strike)
-        self._tell(_line(len(self.found.strikes), strike, len(self.runs.told)))
+        self._tell(_line(len(self.found.strikes), strike, len(self.runs.reported)))
         if strike.affected and strike.recovery_s is None:
             self.found.stuck.append(f"{strike.kind} ({strike.victim}): none of {strike.affected} affected runs went on")
         if not fault.overlaps:
@@ -255,7 +427,7 @@ async def cases(store_url: str, runs: Runs, tally: Iterable[Line]) -> AsyncItera
             records = await logs.records(run)
             yield Case(
                 run, PIPELINE, records, lines[run], expected_values(run), trouble is not None and trouble[1] == "huge",
-                meta.head if meta is not None else b"", runs.seen[run], runs.told.get(run, ""),
+                meta.head if meta is not None else b"", runs.seen[run], runs.reported.get(run, ""),
             )  # fmt: skip
     finally:
         await store.close()
@@ -327,6 +499,6 @@ def lines(found: Findings) -> Iterator[str]:
     )
     for kind, texts in audited.violations.items():
         yield f"  {kind:<20} {len(texts)}"
-        yield from (f"    {text}" for text in texts[:_SHOWN])
+        yield from (f"    {text}" for text in texts[:_LISTED_MAX])
     short = shortfalls(found)
     yield "PASSED" if not short else paragraph("NOT PASSED: " + "; ".join(short), "  ")

@@ -26,7 +26,7 @@ from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
-from benchmarks.chaos.tally import BEGAN, ENDED, Line, note, read_all
+from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
 from benchmarks.terminal import table
 
 __all__ = ["COOLDOWN_S", "FRAGILE", "JUDGE", "SPREAD_S", "STEADY", "Played", "executions", "lines", "play", "shortfalls"]

@@ -1,7 +1,7 @@
 """The plan "kill9": runs in one process on the embedded server; SIGKILL of the process, of the server, or of both at random moments.
 
-When the process was killed, another one takes up the same runs; when only the server was, the process must go on by itself. Run as a module
-this is one life of the process. A SIGKILL leaves the kernel's page cache alive, so it says nothing about a power cut; fsync is for that.
+When the process was killed, another one recovers its runs; when only the server was, the process must resume by itself. Run as a module,
+this file is that process. A SIGKILL leaves the kernel's page cache alive, so it says nothing about a power cut; fsync is for that.
 """
 
 from __future__ import annotations
@@ -28,17 +28,16 @@ from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 from benchmarks.chaos.campaign import FAILURE_THRESHOLD, MAX_RETRIES, Findings, Runs, judge
 from benchmarks.chaos.strikes import Strike, Watch
-from benchmarks.chaos.tally import BEGAN, Line, Tally, read_all
-from benchmarks.chaos.work import GOAL, JUDGE, PIPELINE, inputs_of
+from benchmarks.chaos.work import BEGAN, GOAL, JUDGE, PIPELINE, Line, Tally, inputs_of, read_all
 
-__all__ = ["Kill", "plan_kills", "run_kills", "twice_in_one_life"]
+__all__ = ["Kill", "plan_kills", "run_kills", "twice_in_one_process"]
 
 _ROOT = Path(__file__).resolve().parents[2]
 _AT_A_TIME = 10
-_DELAY_S_MAX = 1.0  # from the first work of a life to its kill; undisturbed runs take about two seconds
-_PATIENCE_S = 60.0  # for a life to do or end something; a wedged one is a finding
+_DELAY_S_MAX = 1.0  # from the first work of a process to its kill; undisturbed runs take about two seconds
+_TIMEOUT_S = 60.0  # for a process to do or end something; a wedged one is a finding
 _POLL_S = 0.005
-_LEASE_TTL_S = 1.0  # a killed process keeps its lease so long; the next life waits for it
+_LEASE_TTL_S = 1.0  # a killed process keeps its lease so long; the next one waits for it
 
 Kind = Literal["process", "server", "both"]
 
@@ -71,12 +70,12 @@ async def run_kills(directory: Path, *, kills: int, seed: int, tell: Callable[[s
             pass
     with campaign.server:  # it may have stopped with its last user
         await judge(found.audited, campaign.server, campaign.runs)
-    found.audited.violations["steps run again"] += twice_in_one_life(read_all(campaign.runs.tally))
+    found.audited.violations["steps run again"] += twice_in_one_process(read_all(campaign.runs.tally))
     found.seconds = time.monotonic() - started
     return found
 
 
-def twice_in_one_life(lines: Iterable[Line]) -> list[str]:
+def twice_in_one_process(lines: Iterable[Line]) -> list[str]:
     """Attempts that one process executed more than once: whatever happens to the server, it knows what it has done."""
     ran = Counter((line.run, line.step, line.lineage, line.attempt, line.pid) for line in lines if line.kind == BEGAN)
     return [f"{run}: {step}, lineage {lineage}, attempt {attempt}, ran {times} times in process {pid}"
@@ -84,7 +83,7 @@ def twice_in_one_life(lines: Iterable[Line]) -> list[str]:
 
 
 class _Kills:
-    """The lives of one campaign, one after the other, and what is done to them."""
+    """The processes of one campaign, one after the other, and what is done to them."""
 
     def __init__(self, directory: Path, found: Findings, plan: list[Kill], tell: Callable[[str], None]) -> None:
         self.found, self.plan = found, plan
@@ -94,7 +93,7 @@ class _Kills:
         self._tell = tell
 
     async def live(self, runs: Sequence[str]) -> bool:
-        """One life of a process with these runs; whether it has ended all of them."""
+        """Start one process for these runs. Returns whether it ended all of them."""
         words = [str(self.server.directory), str(self.runs.tally), *runs]
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "benchmarks.chaos.kill9", *words, cwd=_ROOT, stdout=asyncio.subprocess.PIPE
@@ -116,7 +115,7 @@ class _Kills:
 
     async def _works(self, process: asyncio.subprocess.Process) -> bool:
         """Wait until a step runs in the process; False where it ends first, or does nothing."""
-        deadline = time.monotonic() + _PATIENCE_S
+        deadline = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline:
             self._tally.look()
             if self._tally.open_at(process.pid):
@@ -126,8 +125,8 @@ class _Kills:
         return False
 
     async def _server_is_up(self, process: asyncio.subprocess.Process) -> bool:
-        """Wait until there is a server to kill: one that was killed a moment ago may not be up again. False if the life ended first."""
-        deadline = time.monotonic() + _PATIENCE_S
+        """Wait until there is a server to kill: one that was killed a moment ago may not be up again. False if the process ended first."""
+        deadline = time.monotonic() + _TIMEOUT_S
         while self.server.pid is None and time.monotonic() < deadline:
             if await _ends_within(process, _POLL_S):
                 return False
@@ -142,7 +141,9 @@ class _Kills:
                 self.runs.seen[run].append((index, digest(last)))
         watch.close()
         self.found.strikes.append(Strike(kill.kind, kill.kind, time.time(), affected=len(live)))
-        self._tell(f"{len(self.found.strikes):>5} {kill.kind:<8} killed with {len(live)} runs in flight; {len(self.runs.told)} have ended")
+        self._tell(
+            f"{len(self.found.strikes):>5} {kill.kind:<8} killed with {len(live)} runs in flight; {len(self.runs.reported)} have ended"
+        )
 
     async def _carry_out(self, kill: Kill, process: asyncio.subprocess.Process) -> None:
         if kill.kind != "process" and kill.server_first:
@@ -163,14 +164,14 @@ class _Kills:
     async def _ended(self, process: asyncio.subprocess.Process) -> bool:
         assert process.stdout is not None
         try:
-            said = await asyncio.wait_for(process.stdout.read(), _PATIENCE_S)
+            said = await asyncio.wait_for(process.stdout.read(), _TIMEOUT_S)
         except TimeoutError:
-            self.found.stuck.append(f"a life did nothing more for {_PATIENCE_S:.0f} s")
+            self.found.stuck.append(f"a process did nothing more for {_TIMEOUT_S:.0f} s")
             return False
         if await process.wait() or not said:
-            self.found.stuck.append(f"a life ended by itself with status {process.returncode}; its own words are above")
+            self.found.stuck.append(f"a process ended by itself with status {process.returncode}; its own words are above")
             return False
-        self.runs.told |= json.loads(said.splitlines()[-1])
+        self.runs.reported |= json.loads(said.splitlines()[-1])
         return True
 
 

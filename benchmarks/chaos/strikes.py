@@ -1,4 +1,4 @@
-"""Carries faults out: picks the process, waits until it has work in flight, strikes, and measures until an affected run goes on."""
+"""Carries faults out: picks the process, waits until it has work in flight, strikes, and measures until an affected run resumes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.scripts import Keys
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
-from benchmarks.chaos.tally import Tally
+from benchmarks.chaos.work import Tally
 
 __all__ = ["SHARDS", "STALL_S", "VERIFIERS", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
 
@@ -29,7 +29,7 @@ SHARDS, WORKERS, VERIFIERS = 2, 2, 1
 STALL_S = 6.0  # the client gives a call 5 s
 
 _FLIGHT_S = 3.0  # how long work in flight is waited for; a process without any is struck all the same, and it does not count
-_RECOVERY_S = 60.0  # after this a run that does not go on is lost
+_RECOVERY_S = 60.0  # after this a run that does not resume is lost
 _BACK_S = 60.0
 _TAKEOVER_S = 15.0
 _POLL_S = 0.004
@@ -63,7 +63,7 @@ class Strike(msgspec.Struct):
 
 
 class Striker:
-    """The hands of a campaign. `live` gives the runs that are under way."""
+    """Injects the faults of a campaign. `live` gives the runs that are in flight."""
 
     def __init__(self, deployment: str, server: EmbeddedServer, tally: Tally, watch: Watch, live: Callable[[], set[str]]) -> None:
         self._deployment = deployment
@@ -73,7 +73,7 @@ class Striker:
         self._live = live
 
     async def strike(self, fault: Fault) -> Strike:
-        """Carry a fault out; returns when an affected run goes on, or with `recovery_s=None` if none does."""
+        """Carry a fault out; returns when an affected run resumes, or with `recovery_s=None` if none does."""
         await asyncio.sleep(fault.pause_s)
         match fault.kind:
             case "worker" | "verifier":
@@ -104,7 +104,7 @@ class Striker:
     # --- one kind each -----------------------------------------------------------------------------------------------------------
 
     async def _kill_busy(self, fault: Fault) -> Strike:
-        """A worker or verifier, at a moment at which it has something under way."""
+        """A worker or verifier, at a moment at which it has something in flight."""
         count = WORKERS if fault.kind == "worker" else VERIFIERS
         number = int(fault.victim * count)
         name = names.worker(self._deployment, "", number) if fault.kind == "worker" else names.verifier(self._deployment, number)
@@ -252,7 +252,7 @@ class Striker:
 
 
 class Watch:
-    """Looks at logs on the server while a campaign goes on, with a plain client that never waits long.
+    """Looks at logs on the server during a campaign, with a plain client that never waits long.
 
     Every method raises redis.RedisError while the server is away, but those that wait.
     """
@@ -262,7 +262,7 @@ class Watch:
         self._keys = Keys(prefix)
 
     def close(self) -> None:
-        """Let go of the server."""
+        """Close the connection."""
         self._client.close()
 
     def flush_scripts(self) -> None:
@@ -286,7 +286,7 @@ class Watch:
             return {run: (count, last) for (run, count), last in zip(lengths.items(), batch.execute(), strict=True)}
 
     def unfinished(self, runs: Iterable[str]) -> dict[str, int]:
-        """How many records each run has, of those that have not ended: something of a run that has may still be under way."""
+        """How many records each run has, of those that have not ended: something of a run that has may still be in flight."""
         found = self.lasts(runs).items()
         return {run: count for run, (count, last) in found if not isinstance(decode_record(last), RunFinished)}
 

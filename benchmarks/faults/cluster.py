@@ -21,10 +21,8 @@ from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
-from benchmarks.faults.measure import Counts, Engine, added, count_of
-from benchmarks.faults.model import OUTPUT_TEXTS, TRUTH, Kind, TrialModel
-from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.faults.trial import CAUGHT, PARKED, SILENT, SUCCESS, TrialResult, verdict_of
+from benchmarks.faults.measure import CAUGHT, PARKED, SILENT, SUCCESS, Counts, Engine, TrialResult, added, count_of, verdict_of
+from benchmarks.faults.scenario import OUTPUT_TEXTS, TRUTH, FaultConfig, Kind, Scenario, TrialModel
 
 __all__ = ["SimulatedPanel", "on_cluster", "pipeline_of", "task_of", "through", "through_cluster"]
 

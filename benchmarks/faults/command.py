@@ -11,9 +11,8 @@ from pathlib import Path
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
 from benchmarks.faults.measure import Disagreement, Engine, core_counts, measure
-from benchmarks.faults.model import TRIALS_MAX, key_of
 from benchmarks.faults.reports import DEFAULT, REPORTS, Report, findings_of, text_of
-from benchmarks.faults.scenario import check_count
+from benchmarks.faults.scenario import TRIALS_MAX, check_count, key_of
 from benchmarks.terminal import progress_on
 
 __all__ = ["main"]
@@ -131,7 +130,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks [faults]",
         description="What the layer buys where agents and verifiers err at known rates. Every trial is a run through the real protocol; "
-        "every figure stands beside what a formula says, and a disagreement ends the program with exit code 1. "
+        "every figure is printed beside what a formula says, and a disagreement ends the program with exit code 1. "
         "Real agents in place of simulated ones: python -m benchmarks faults agents --help",
         epilog="reports: " + ", ".join(REPORTS) + "; benchmarks/README.md explains them",
     )

@@ -8,10 +8,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from benchmarks.faults.formulas import Prediction, predictions_of
+from benchmarks.faults.formulas import FAMILY_ALPHA, Prediction, disagreements, interval_of, mean_interval, p_value, predictions_of
 from benchmarks.faults.measure import Counts, comparison_of
 from benchmarks.faults.scenario import FaultConfig, Scenario
-from benchmarks.faults.statistics import FAMILY_ALPHA, disagreements, interval_of, mean_interval, p_value
 from benchmarks.terminal import Interval, heading, paragraph, percent, share, table, wilson
 
 __all__ = ["DEFAULT", "OUTCOMES", "REPORTS", "Cell", "Findings", "Report", "Result", "findings_of", "text_of"]

@@ -1,4 +1,4 @@
-"""`python -m benchmarks million`: Towers of Hanoi as one run of up to a million dependent steps on a live cluster."""
+"""`python -m benchmarks million`: Towers of Hanoi as one run of up to a million dependent steps on a live cluster, audited by its log."""
 
 from __future__ import annotations
 
@@ -13,31 +13,159 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 from urllib.parse import unquote, urlsplit
 
 import msgspec
 import redis
 
 from agentraft_ray import RedisCheckpointStore, Task, wrap
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.scripts import Keys
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.protocol.records import StepCommitted, decode_record
+from agentraft_ray.errors import AgentRaftError, LogCorrupted
+from agentraft_ray.identity import digest
+from agentraft_ray.protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    OwnerClaimed,
+    Record,
+    RolledBack,
+    RunFinished,
+    StepCommitted,
+    decode_record,
+)
+from agentraft_ray.protocol.state import RunState
 from benchmarks.machine import Machine, describe_machine
-from benchmarks.million.audit import Audit, audit
-from benchmarks.million.work import Rates, moves_of
+from benchmarks.million.work import Rates, moves_of, right_output, solution_move, start
 from benchmarks.processes import rss_bytes
 from benchmarks.terminal import paragraph, progress_on
 
-__all__ = ["Findings", "Game", "lines", "main", "play", "shortfalls"]
+__all__ = ["Audit", "Findings", "Game", "audit", "lines", "main", "play", "shortfalls"]
+
+_PAGE = 5_000
+_TENTHS = 10
+_REMEMBERED = 100
+_NAMED_MAX = 5
+
+
+class Audit(msgspec.Struct):
+    """What a log shows. `wrong_moves` differ from the solution; `errors_shipped` = outputs that are not right for the position they
+    were made from, so one of them makes all moves after it wrong. `samples` and `verdicts` are all that the run was billed for,
+    rejected ones included. `bytes_at` = stored bytes after each tenth of the commits."""
+
+    outcome: str = "not finished"
+    error: str = ""
+    records: int = 0
+    bytes: int = 0
+    commits: int = 0
+    committed_again: int = 0
+    rolled_back: int = 0
+    wrong_moves: int = 0
+    errors_shipped: int = 0
+    first_wrong: list[int] = []
+    rejected_wrong: int = 0
+    rejected_right: int = 0
+    failed_attempts: int = 0
+    claims: int = 0
+    samples: int = 0
+    verdicts: int = 0
+    bytes_at: list[int] = []
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether the run has succeeded without a wrong move."""
+        return self.outcome == "succeeded" and not (self.wrong_moves or self.errors_shipped or self.committed_again)
+
+    @property
+    def bytes_per_step(self) -> float:
+        return self.bytes / max(1, self.commits)
+
+
+async def audit(store: RunStore, run: str, discs: int) -> Audit:
+    """Read the whole log, a page at a time. The fold on the way checks the hash chain, and that each commit carries a passing
+    certificate for exactly itself. Raises LogCorrupted where that does not hold."""
+    judge, state = _Judge(discs), RunState(run)
+    while True:
+        page = await store.read(run, state.index, _PAGE)
+        for stored in page:
+            record = decode_record(stored)
+            state.apply(record, stored)
+            judge.take(record, len(stored))
+        if len(page) < _PAGE:
+            break
+    found, meta = judge.found, await store.meta(run)
+    if meta is None or (meta.index, meta.head) != (state.index, state.head):
+        raise LogCorrupted(f"run {run}: its log does not end in the head that the store holds", run_id=run, index=state.index)
+    if state.index:
+        found.samples, found.verdicts = state.cost.tokens, round(state.cost.usd or 0.0)
+    return found
+
+
+class _Judge:
+    """Takes the records of a run one after the other."""
+
+    def __init__(self, discs: int) -> None:
+        self.found = Audit()
+        self._discs = discs
+        self._steps = moves_of(discs)
+        self._pegs: dict[int, str] = {}  # after the newest steps; as far back as a rollback may reach
+        self._standing = 0
+
+    def take(self, record: Record, size: int) -> None:
+        """Judge the next record, of `size` stored bytes."""
+        found = self.found
+        found.records += 1
+        found.bytes += size
+        match record:
+            case StepCommitted():
+                self._take_commit(record)
+            case AttemptRejected(certificate=certificate):
+                is_right = certificate.output == digest(encode_output(self._right(certificate.step)))
+                found.rejected_right += is_right
+                found.rejected_wrong += not is_right
+            case AttemptFailed():
+                found.failed_attempts += 1
+            case OwnerClaimed():
+                found.claims += 1
+            case RolledBack(removed=removed):
+                found.rolled_back += len(removed)
+                self._standing -= len(removed)
+            case RunFinished(outcome=outcome, error=error):
+                found.outcome, found.error = outcome, error.message if error is not None else ""
+            case _:
+                pass
+
+    def _take_commit(self, record: StepCommitted) -> None:
+        found, step = self.found, record.certificate.step
+        output: Any = decode_output(record.output.data or b"")
+        found.commits += 1
+        found.committed_again += step < self._standing
+        self._standing = step + 1
+        if output["move"] != list(solution_move(step + 1, self._discs)):
+            found.wrong_moves += 1
+        if output != self._right(step):
+            found.errors_shipped += 1
+            if len(found.first_wrong) < _NAMED_MAX:
+                found.first_wrong.append(step + 1)
+        self._pegs[step] = output["pegs"]
+        self._pegs.pop(step - _REMEMBERED, None)
+        if self._standing * _TENTHS // self._steps > len(found.bytes_at):
+            found.bytes_at.append(found.bytes)
+
+    def _right(self, step: int) -> dict[str, Any]:
+        """The right output of a step, from the position that is in the log before it."""
+        return right_output(self._pegs[step - 1] if step else start(self._discs), step + 1)
+
 
 RUN = "hanoi"
 _DISCS, _QUICK_DISCS = 12, 8
 _LINEAR_WITHIN = 0.02  # of the bytes per step, between the first half of the log and the second
-_SESSION_BYTES = 1_024  # that an owner of the run writes besides its steps: its claim, and attempts that it takes up again
+_SESSION_BYTES = 1_024  # that an owner of the run writes besides its steps: its claim, and attempts that it recovers
 _MEMORY_GROWS_MIB = 16.0  # of the coordinator between a tenth of the run and its end
-_LOOKS_BACK = 64  # records: more than ever stand between two commits
+_LOOKS_BACK = 64  # records: more than there ever are between two commits
 _LOOK_S = 0.2
 _POLL_S = 0.02
 _RECOVERY_S_MAX = 300.0
@@ -175,7 +303,7 @@ class _Watch:
         return self._steps
 
     def kill(self) -> None:
-        """Kill the coordinator, and wait until the run goes on."""
+        """Kill the coordinator, and wait until the run resumes."""
         self.killed_at, killed = self._steps, time.monotonic()
         os.kill(self._coordinator, signal.SIGKILL)
         before = self.steps()  # what it had sent may have arrived after the last look
@@ -256,7 +384,7 @@ def shortfalls(found: Findings) -> list[str]:
     if found.killed_at is None and first is not None and last is not None and last - first > _MEMORY_GROWS_MIB:
         short.append(f"the coordinator grew from {first:.0f} to {last:.0f} MiB")
     if found.killed_at is not None and found.recovery_s is None:
-        short.append("the run did not go on after its coordinator was killed")
+        short.append("the run did not resume after its coordinator was killed")
     return short
 
 

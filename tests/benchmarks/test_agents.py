@@ -17,9 +17,8 @@ from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.base import ask
 from benchmarks.__main__ import main
 from benchmarks.agents.answers import RECORDED, AgentGone, Answer, Banked, Recorded, Served
-from benchmarks.agents.families import FAMILIES, Item
-from benchmarks.agents.layers import Layer, Panel
-from benchmarks.agents.scenarios import SCENARIOS, AgentStep, Case, Scenario, ToolRefused, generated, scenario_of
+from benchmarks.agents.scenarios import FAMILIES, SCENARIOS, AgentStep, Case, Item, Scenario, ToolRefused, generated, scenario_of
+from benchmarks.agents.trials import Layer, Panel
 from benchmarks.faults.scenario import Outcome
 
 Says = Callable[[Item], str]

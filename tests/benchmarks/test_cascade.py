@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from benchmarks.chaos.cascade import COOLDOWN_S, SPREAD_S, Played, executions, lines, shortfalls
-from benchmarks.chaos.tally import BEGAN, ENDED, Line
+from benchmarks.chaos.work import BEGAN, ENDED, Line
 
 OPENED, HEALED = 100.0, 120.0
 

@@ -18,12 +18,24 @@ from agentraft_ray.identity import digest
 from agentraft_ray.protocol.records import OwnerClaimed, Record, StepCommitted
 from agentraft_ray.runtime.logs import RunLogs
 from benchmarks.chaos import campaign as report
-from benchmarks.chaos.audit import Audited, Case, audit
-from benchmarks.chaos.campaign import Findings, Runs, faults, trouble_of
-from benchmarks.chaos.kill9 import plan_kills, run_kills, twice_in_one_life
+from benchmarks.chaos.campaign import Audited, Case, Findings, Runs, audit, faults, trouble_of
+from benchmarks.chaos.kill9 import plan_kills, run_kills, twice_in_one_process
 from benchmarks.chaos.strikes import Strike, is_progress
-from benchmarks.chaos.tally import BEGAN, ENDED, JUDGED, Line, Tally, note, read_all
-from benchmarks.chaos.work import GOAL, JUDGE, PIPELINE, TROUBLES, expected_values, inputs_of
+from benchmarks.chaos.work import (
+    BEGAN,
+    ENDED,
+    GOAL,
+    JUDGE,
+    JUDGED,
+    PIPELINE,
+    TROUBLES,
+    Line,
+    Tally,
+    expected_values,
+    inputs_of,
+    note,
+    read_all,
+)
 
 _KINDS = {"coordinator", "worker", "verifier", "store", "breaker", "server", "stall", "zombie", "flush"}
 
@@ -74,7 +86,7 @@ async def _good(tally: Path) -> Case:
     logs = RunLogs(store, NoCipher())
     records, head = await logs.records("run-1"), (await logs.meta("run-1")).head
     seen = [(5, digest(records[4][1]))]
-    return Case("run-1", PIPELINE, records, read_all(tally), expected_values("run-1"), head=head, seen=seen, told=result.status)
+    return Case("run-1", PIPELINE, records, read_all(tally), expected_values("run-1"), head=head, seen=seen, reported=result.status)
 
 
 def _kinds(found: Audited) -> set[str]:
@@ -101,11 +113,11 @@ def test_the_audit_finds_a_run_that_is_not_in_the_store(good: Case) -> None:
 def test_the_audit_finds_a_run_that_did_not_finish_or_failed(good: Case) -> None:
     assert "lost runs" in _kinds(audit([replace(good, records=good.records[:-1])]))
     assert _kinds(audit([replace(good, must_fail=True)])) == {"lost runs"}
-    assert _kinds(audit([replace(good, told="")])) == {"lost runs"}
+    assert _kinds(audit([replace(good, reported="")])) == {"lost runs"}
 
 
 def test_the_audit_finds_that_the_program_was_told_something_else(good: Case) -> None:
-    assert _kinds(audit([replace(good, told="failed")])) == {"false reports"}
+    assert _kinds(audit([replace(good, reported="failed")])) == {"false reports"}
 
 
 def test_the_audit_finds_a_commit_that_is_gone(good: Case) -> None:
@@ -251,5 +263,5 @@ def test_a_plan_of_kills_has_a_third_of_each_kind_and_is_the_same_for_the_same_s
 
 def test_an_attempt_that_one_process_runs_twice_is_found() -> None:
     first = Line(BEGAN, "run-1", "join", 0, 0, "key", 7, 1.0)
-    assert twice_in_one_life([first, first._replace(pid=8)]) == []
-    assert "join, lineage 0, attempt 0, ran 2 times" in twice_in_one_life([first, first])[0]
+    assert twice_in_one_process([first, first._replace(pid=8)]) == []
+    assert "join, lineage 0, attempt 0, ran 2 times" in twice_in_one_process([first, first])[0]

@@ -11,9 +11,8 @@ from scipy.stats import beta as beta_distribution
 from scipy.stats import binom
 
 from benchmarks.faults import FaultConfig, Scenario
-from benchmarks.faults.formulas import Prediction, panel_law, predictions_of, rates_of_steps, step_law
+from benchmarks.faults.formulas import Prediction, disagreements, interval_of, p_value, panel_law, predictions_of, rates_of_steps, step_law
 from benchmarks.faults.measure import measure
-from benchmarks.faults.statistics import disagreements, interval_of, p_value
 from benchmarks.terminal import wilson
 
 NO_HELP = FaultConfig(p_fail=0.25, retry_improvement=1.0)

@@ -19,9 +19,8 @@ from agentraft_ray.verifier.callable import CallableVerifier
 from benchmarks import Scenario, evaluate
 from benchmarks.__main__ import main
 from benchmarks.faults import FaultConfig
-from benchmarks.faults.live import confusion_of
-from benchmarks.faults.model import TrialModel, key_of
-from benchmarks.faults.texts import CLASSES, facts_of, request_of, text_of
+from benchmarks.faults.live import CLASSES, confusion_of, facts_of, request_of, text_of
+from benchmarks.faults.scenario import TrialModel, key_of
 
 KEY = key_of(7)
 

@@ -19,9 +19,8 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.composite import QuorumVerifier
 from benchmarks import Outcome, Scenario, evaluate
 from benchmarks.faults import FaultConfig
-from benchmarks.faults.measure import added, core_counts
-from benchmarks.faults.model import ATTEMPT, FAULT, OUTPUTS, STEP, TRIAL, TRUTH, VERDICT, Kind, TrialModel, below, draw, key_of
-from benchmarks.faults.trial import PARKED, SILENT, SUCCESS, TrialHost
+from benchmarks.faults.measure import PARKED, SILENT, SUCCESS, TrialHost, added, core_counts
+from benchmarks.faults.scenario import ATTEMPT, FAULT, OUTPUTS, STEP, TRIAL, TRUTH, VERDICT, Kind, TrialModel, below, draw, key_of
 
 SHARES = st.sampled_from([0.0, 0.03, 0.2, 0.5, 0.9, 1.0])
 CORRELATIONS = st.sampled_from([0.0, 0.2, 0.44, 0.9])

@@ -12,8 +12,7 @@ from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import GENESIS, chain, digest
 from agentraft_ray.protocol.records import StepCommitted, decode_record, encode_record
-from benchmarks.million.audit import Audit, audit
-from benchmarks.million.command import Findings, Game, lines, shortfalls
+from benchmarks.million.command import Audit, Findings, Game, audit, lines, shortfalls
 from benchmarks.million.work import Rates, after, chance, is_legal, moves_of, next_move, solution_move, start
 
 SOUND = Rates(wrong=0.0, malformed=0.0, burst_share=0.0, false_alarm=0.0, recall=1.0)
@@ -151,4 +150,4 @@ def test_what_did_not_hold_is_said() -> None:
     bent = msgspec.structs.replace(sound(), bytes_at=[n * n * 100 for n in range(1, 11)])
     assert "not linear" in shortfalls(findings(bent))[0]
     assert "grew" in shortfalls(findings(sound(), memory=[(n, 100.0 + 5 * n) for n in range(16)]))[0]
-    assert "did not go on" in shortfalls(findings(sound(), killed_at=7))[0]
+    assert "did not resume" in shortfalls(findings(sound(), killed_at=7))[0]

@@ -27,9 +27,8 @@ import redis
 
 from agentraft_ray.checkpoint.server_binary import find_server, settings
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted
-from benchmarks.chaos.audit import Audited, audit
-from benchmarks.chaos.campaign import Runs, cases
-from benchmarks.chaos.tally import Line, read_all
+from benchmarks.chaos.campaign import Audited, Runs, audit, cases
+from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing
 
 __all__ = ["FAULTS", "Campaign", "Findings"]
@@ -252,7 +251,7 @@ class Campaign:
             self.found.stuck.append(str(error))
             return self.found
         made, told = json.loads(report.read_text())
-        runs = Runs(Path(), lambda _number: None, 0, made=dict.fromkeys(made), told=told)
+        runs = Runs(Path(), lambda _number: None, 0, made=dict.fromkeys(made), reported=told)
         tally = [line for host in self.network.hosts.values() if (host.files / "tally").exists() for line in read_all(host.files / "tally")]
         asyncio.run(self._audit(runs, tally))
         return self.found
@@ -264,8 +263,8 @@ class Campaign:
         async for case in cases(f"unix://{self.store.files}/data/socket", runs, tally):
             if case.run not in shortened:
                 audit([case], self.found.audited)
-            elif not case.records or not isinstance(case.records[-1][0], RunFinished | RunParked) or not case.told:
-                self.found.stuck.append(f"{case.run}: it has neither ended nor does it wait since the failover; told: {case.told!r}")
+            elif not case.records or not isinstance(case.records[-1][0], RunFinished | RunParked) or not case.reported:
+                self.found.stuck.append(f"{case.run}: it has neither ended nor does it wait since the failover; told: {case.reported!r}")
             commits += [record.at for record, _ in case.records if isinstance(record, StepCommitted)]
         commits.sort()
         for (name, began), (_, end) in pairwise([*self._faults, ("", time.time())]):

@@ -36,10 +36,10 @@ def main(at_a_time: int, cpus: int) -> None:
         )  # fmt: skip
         for result in results:
             runs.take(result)
-            print(result.task_id, runs.told[result.task_id], flush=True)
+            print(result.task_id, runs.reported[result.task_id], flush=True)
             if Path("/tmp/enough").exists():
                 runs.enough.set()
-    Path("/tmp/runs.json").write_text(json.dumps([list(runs.made), runs.told]))
+    Path("/tmp/runs.json").write_text(json.dumps([list(runs.made), runs.reported]))
 
 
 if __name__ == "__main__":

@@ -12,8 +12,7 @@ import pytest
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from benchmarks.__main__ import main
 from benchmarks.agents.answers import AgentGone, Served
-from benchmarks.agents.layers import Layer
-from benchmarks.agents.trials import Ended, Stage, launched, play, wrapped
+from benchmarks.agents.trials import Ended, Layer, Stage, launched, play, wrapped
 from benchmarks.faults.scenario import Outcome
 
 pytestmark = pytest.mark.ray
