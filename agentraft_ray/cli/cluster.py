@@ -142,8 +142,8 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
     printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
     rows = []
     for actor, figures in sorted(stats.items()):
-        shown = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
-        rows.append((actor, shown))
+        text = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
+        rows.append((actor, text))
     printer.table(("actor", "figures"), rows)
 
 

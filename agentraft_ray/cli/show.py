@@ -182,7 +182,7 @@ def event_line(event: Event) -> str:
         "step_waiting": "waits",
         "run_parked": f"waits for {in_words([event.detail])}",
         "command_taken": _without_id(event.detail),
-        "suspect_cleared": f"stands, {event.detail}",
+        "suspect_cleared": f"kept, {event.detail}",
     }.get(kind, f"{kind} {event.detail}".rstrip())
     more = ""
     if kind in {"step_committed", "step_failed", "step_waiting"}:

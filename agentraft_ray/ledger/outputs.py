@@ -33,7 +33,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.verifier.untrusted_text import written_out
 
-__all__ = ["ALL", "DisplayText", "display_text", "output_at", "output_now", "rejected_outputs"]
+__all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]
 
 _NANS = {"7ff8000000000000": "nan", "fff8000000000000": "-nan"}
 _DIGITS_MAX = 1_000  # of a whole number; Python takes long to write more of them

@@ -100,7 +100,7 @@ class GeminiClient:
                 return None
 
 
-def _fault(error: Any, lane: str) -> VerifierFault:
+def _fault(error: Any, endpoint: str) -> VerifierFault:
     """The body has the reason, the quota and the time to wait, each in a separate detail."""
     body = error.details.get("error", {}) if isinstance(error.details, dict) else {}
     details = [one for one in body.get("details") or () if isinstance(one, dict)]
@@ -108,10 +108,10 @@ def _fault(error: Any, lane: str) -> VerifierFault:
     reasons = [str(one["reason"]) for one in details if "reason" in one]
     headers = getattr(error.response, "headers", None) or {}
     code = reasons[0] if reasons else error.status or ""
-    fault = fault_of_status(error.code or 0, error.message or "", lane, headers, code=code, after_s=delays[0] if delays else None)
+    fault = fault_of_status(error.code or 0, error.message or "", endpoint, headers, code=code, after_s=delays[0] if delays else None)
     quotas = str([one.get("violations") for one in details])
     if fault.kind is FaultKind.RATE_LIMITED and "PerDay" in quotas:
-        return VerifierFault(FaultKind.QUOTA, fault.message, lane, fault.retry_after_s, fault.status)
+        return VerifierFault(FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status)
     return fault
 
 

@@ -62,7 +62,7 @@ class RateLimiter:
         self.name = name
         self.limits = limits
         self.window = limits.concurrency_max
-        self.under_way = 0
+        self.in_flight = 0
         self._waiting: deque[asyncio.Future[VerifierFault | None]] = deque()
         self._limited_in_a_row = 0
         self._why = ""  # what shut it last, as far as this process knows
@@ -100,8 +100,8 @@ class RateLimiter:
 
     async def _room(self, ends_at: float) -> VerifierFault | None:
         """Wait for room; the fault that refuses it."""
-        if self.under_way < self.window and not self._waiting:
-            self.under_way += 1
+        if self.in_flight < self.window and not self._waiting:
+            self.in_flight += 1
             return None
         if len(self._waiting) >= self.limits.waiting_max:
             return self._busy(f"{len(self._waiting)} requests wait already")
@@ -123,11 +123,11 @@ class RateLimiter:
                 self._waiting = deque(one for one in self._waiting if one is not turn)
 
     def _give_room(self) -> None:
-        self.under_way -= 1
-        while self._waiting and self.under_way < self.window:
+        self.in_flight -= 1
+        while self._waiting and self.in_flight < self.window:
             turn = self._waiting.popleft()
             if not turn.done():
-                self.under_way += 1
+                self.in_flight += 1
                 turn.set_result(None)
 
     def _busy(self, why: str) -> VerifierFault:

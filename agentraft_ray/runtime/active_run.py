@@ -104,7 +104,7 @@ class ActiveRun:
                 self.commits.note(record)
             position += 1
         if self.trace is not None:
-            self.trace.stands(ready.decided)
+            self.trace.appended(ready.decided)
         return ready.commands, commits
 
     def call_stands(self, answer: CallStands) -> None:

@@ -49,7 +49,7 @@ class ClusterHost:
     async def go_on(self, run_id: str) -> bool:
         """See `Host.go_on`."""
         plan = await self._ledger.logs.admitted_plan(run_id)
-        if await definition_in(self._ledger.store, plan) is None:  # started by a script: the cluster must be told
+        if await definition_in(self._ledger.store, plan) is None:  # started by a script: the cluster needs its definition
             for known in self._coordinators.values():
                 if known.compiled.plan.fingerprint == plan.fingerprint:
                     await self._ledger.store.put_document(document_name(plan.fingerprint), known.compiled.definition)

@@ -50,7 +50,7 @@ class Guard:
         self._settings = settings
         self._tokens = tokens
         self._rates = Rates(settings.requests_per_s, settings.requests_burst)
-        self._under_way = Shares(room_for(settings.connections_max), "requests")
+        self._in_flight = Shares(room_for(settings.connections_max), "requests")
         self._hosts = {"localhost", "127.0.0.1", "::1", settings.host.strip("[]"), *settings.allowed_hosts}
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
@@ -72,7 +72,7 @@ class Guard:
             principal = self._check_client(scope, headers) if is_api else VISITOR
             scope.setdefault("state", {})["principal"] = principal
             if is_api:
-                taken.enter_context(self._under_way.one(principal.name))
+                taken.enter_context(self._in_flight.one(principal.name))
             if scope["method"] not in _SAFE:
                 receive = await self._arrived(headers, receive)
         except Refusal as refusal:

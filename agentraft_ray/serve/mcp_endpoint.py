@@ -146,7 +146,7 @@ class McpEndpoint:
                 value = output.value if output.is_shown else output.text
                 return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), found | {"output": value}
             case "running" | "waiting":
-                waits = f"waits for {', '.join(run.waiting_for)}" if run.waiting_for else "goes on"
+                waits = f"waits for {', '.join(run.waiting_for)}" if run.waiting_for else "is running"
                 return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {"waiting_for": list(run.waiting_for)}
             case _:
                 return run.error or run.status, found | {"error": run.error}

@@ -26,7 +26,7 @@ from agentraft_ray.runtime.observers import place_of
 from agentraft_ray.serve.auth import Principal, Scope, answer, approve
 from agentraft_ray.serve.schemas import (
     Accepted,
-    Answer,
+    AnswerRequest,
     Decision,
     Done,
     Forked,
@@ -45,7 +45,7 @@ from agentraft_ray.serve.services import BreakerView, Services
 from agentraft_ray.serve.verifiers import CasePage, MeasuredScore, doubtful, label, measured_scores
 from agentraft_ray.verifier.calibration import Calibration
 
-__all__ = ["Measured", "frame", "frames", "key_id", "run_router", "store_router", "stream_router"]
+__all__ = ["run_router", "store_router", "stream_router"]
 
 _bearer = HTTPBearer(auto_error=False, description="a token of this server; the guard has looked at it before")  # for the document
 
@@ -71,7 +71,7 @@ def _needs(scope: Scope) -> Callable[..., Principal]:
 
 
 Serving = Annotated[Services, Depends(_services)]
-Measured = Annotated[Mapping[str, Calibration], Depends(_measured)]
+Calibrations = Annotated[Mapping[str, Calibration], Depends(_measured)]
 Reader = Annotated[Principal, Depends(_needs("read"))]
 Submitter = Annotated[Principal, Depends(_needs("submit"))]
 Operator = Annotated[Principal, Depends(_needs("operate"))]
@@ -307,7 +307,9 @@ async def deny_step(run_id: RunPath, decision: Decision, services: Serving, who:
 
 
 @run_router.post("/{run_id}/answer", status_code=202, response_model=Done, responses=problems(404, 409, 410))
-async def answer_question(run_id: RunPath, said: Answer, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None) -> Done:
+async def answer_question(
+    run_id: RunPath, said: AnswerRequest, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None
+) -> Done:
     """Answer a question that a step of the run asks: `question` is the `digest` that the run shows with it. The first answer counts; where
     several people must decide, the first one that enough of them give."""
     words = {"question": said.question, "by": who.name, "command_id": key_id(who, idempotency_key, "answer", run_id)}
@@ -369,7 +371,7 @@ async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
 
 
 @store_router.get("/verifiers", response_model=list[MeasuredScore], responses=problems())
-async def list_verifiers(services: Serving, measured: Measured, _: Reader) -> list[MeasuredScore]:
+async def list_verifiers(services: Serving, measured: Calibrations, _: Reader) -> list[MeasuredScore]:
     """What verifiers did, counted from all logs of the store, and what their calibrations measured, where this server has these. Reading
     many logs takes a while: until all are read, the counts are too low and `is_complete` is false."""
     scores, is_complete = await services.ledger.scores.current(_COUNTING_S)

@@ -29,7 +29,7 @@ from agentraft_ray.ledger import NodeView
 __all__ = [
     "PROBLEM_JSON",
     "Accepted",
-    "Answer",
+    "AnswerRequest",
     "Decision",
     "Done",
     "Forked",
@@ -152,7 +152,7 @@ class Decision(_Body):
     note: str = Field("", max_length=_NOTE_CHARS_MAX, description="of a denial: the hint for the next attempt")
 
 
-class Answer(_Body):
+class AnswerRequest(_Body):
     """The answer to a question of a run: one of its options, or any text where it has none."""
 
     answer: str = Field(max_length=_NOTE_CHARS_MAX)

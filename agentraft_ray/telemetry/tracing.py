@@ -75,7 +75,7 @@ _REMEMBERED_STEPS_MAX = 1_000  # of a run: its last steps, whose spans the next 
 
 
 class RunTrace:
-    """The spans of one life of one run. A span that the sampler drops creates none, but its context is passed on, so that no new trace
+    """The spans of one epoch of one run. A span that the sampler drops creates none, but its context is passed on, so that no new trace
     begins."""
 
     def __init__(self, api: Any, tracer: Tracer, plan: Plan, run_id: str, root: str) -> None:
@@ -98,7 +98,7 @@ class RunTrace:
 
     @property
     def context(self) -> str:
-        """The present stretch as the claim of this life remembers it."""
+        """The context of the current span, which the claim of this epoch stores."""
         self._begun()
         return self._text
 
@@ -159,7 +159,7 @@ class RunTrace:
         finally:
             context.detach(token)
 
-    def stands(self, records: Sequence[Record]) -> None:
+    def appended(self, records: Sequence[Record]) -> None:
         """These records are in the log. A run that parks in the middle of them has not waited."""
         if not self._begun().is_recording():
             return
@@ -388,7 +388,7 @@ class Tracing:
         return AdmissionSpan(span)
 
     def run(self, plan: Plan, run_id: str, root: str) -> RunTrace:
-        """Begin with the spans of a life of a run. `root` = the trace that it was admitted with."""
+        """Start the spans of one epoch of a run. `root` = the trace that it was admitted with."""
         return RunTrace(self._api, self._tracer, plan, run_id, root)
 
     async def within(self, name: str, parent: str, attributes: dict[str, Any], work: Awaitable[T], flaw: Callable[[T], str]) -> T:

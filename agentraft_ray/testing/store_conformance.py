@@ -190,9 +190,9 @@ class StoreConformance:
             assert await store.admit_many([]) == []
             old = await admitted(store)
             ids = [new_run_id() for _ in range(4)]
-            news = [NewRun(run_id, digest(b"task"), b"first", chain(GENESIS, b"first"), ((b"blob", b"data"),)) for run_id in ids]
+            new_runs = [NewRun(run_id, digest(b"task"), b"first", chain(GENESIS, b"first"), ((b"blob", b"data"),)) for run_id in ids]
             again = NewRun(old.run_id, digest(b"other"), b"again", digest(b"again"))
-            answers = await store.admit_many([*news[:2], again, *news[2:], news[0]])
+            answers = await store.admit_many([*new_runs[:2], again, *new_runs[2:], new_runs[0]])
             found = [answer.created for answer in answers if not isinstance(answer, StoreError)]
             assert found == [True, True, False, True, True, False]
             assert answers[2] == (False, await store.meta(old.run_id))
@@ -276,7 +276,7 @@ class StoreConformance:
             assert await store.meta(pen.run_id) is None
             assert await store.read(pen.run_id) == []
 
-    async def test_the_same_append_sent_again_stands_once_and_gets_its_first_answer(self) -> None:
+    async def test_the_same_append_sent_again_is_written_once_and_gets_its_first_answer(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store)
             entry = pen.entry(b"one", taken=("x",))
@@ -362,7 +362,7 @@ class StoreConformance:
             assert [answer.index for answer in answers if isinstance(answer, Answer)] == [3, 4, 5, 6, 7]
             assert (await store.read(pen.run_id))[2:] == [b"%d" % number for number in range(5)]
 
-    async def test_an_owner_has_one_append_to_a_run_under_way(self) -> None:
+    async def test_an_owner_has_one_append_to_a_run_in_flight(self) -> None:
         async with self.opened() as store:
             pen, other = await admitted(store), await admitted(store)
             first = pen.entry(b"one")
@@ -399,7 +399,7 @@ class StoreConformance:
                     assert await state(store, stale.run_id) == before
                     assert (await new.write(b"new %d" % number)).kind is AnswerKind.APPENDED
 
-    async def test_a_stale_owner_that_sends_its_last_append_again_is_not_told_that_it_stands(self) -> None:
+    async def test_a_stale_owner_that_sends_its_last_append_again_gets_no_confirmation(self) -> None:
         async with self.opened() as store:
             stale = await admitted(store, "stale")
             entry = stale.entry(b"stale")
@@ -435,7 +435,7 @@ class StoreConformance:
             assert (await new.claim(seen)).kind is AnswerKind.MOVED
             assert (await present(store, pen.run_id)).token == pen.token
 
-    async def test_a_claim_sent_again_stands_once(self) -> None:
+    async def test_a_claim_sent_again_is_written_once(self) -> None:
         async with self.opened() as store:
             pen = await admitted(store, "first")
             new = LogWriter(store, pen.run_id, OwnerToken(pen.token.epoch + 1, "new"), pen.index, pen.head)
@@ -446,7 +446,7 @@ class StoreConformance:
             await store.release_lease("first")
             assert (await store.read(pen.run_id))[2:] == [b"claimed"]
 
-    async def test_a_run_is_not_claimed_while_its_owners_lease_lives(self) -> None:
+    async def test_a_run_is_not_claimed_while_its_owners_lease_is_valid(self) -> None:
         async with self.opened() as store:
             owner = f"owner-{secrets.token_hex(4)}"
             pen = await admitted(store, owner)

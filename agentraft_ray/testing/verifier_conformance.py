@@ -104,14 +104,14 @@ class VerifierConformance:
     def test_it_answers_every_output_with_a_verdict_that_makes_sense(self) -> None:
         for output in odd_outputs():
             verdict = self.ask(output)
-            shown = _shown(output)
-            assert isinstance(verdict, VerificationResult), f"{shown}: {type(verdict).__name__} is no VerificationResult"
-            assert 0.0 <= verdict.confidence <= 1.0, f"{shown}: a confidence of {verdict.confidence}"
-            assert verdict.passed == (verdict.kind is VerdictKind.PASS), f"{shown}: passed={verdict.passed}, kind={verdict.kind}"
-            assert not (verdict.passed and verdict.error_type is not ErrorType.NONE), f"{shown}: passes with {verdict.error_type}"
+            label = _label(output)
+            assert isinstance(verdict, VerificationResult), f"{label}: {type(verdict).__name__} is no VerificationResult"
+            assert 0.0 <= verdict.confidence <= 1.0, f"{label}: a confidence of {verdict.confidence}"
+            assert verdict.passed == (verdict.kind is VerdictKind.PASS), f"{label}: passed={verdict.passed}, kind={verdict.kind}"
+            assert not (verdict.passed and verdict.error_type is not ErrorType.NONE), f"{label}: passes with {verdict.error_type}"
             if verdict.kind is VerdictKind.REJECT:
-                assert verdict.error_type is not ErrorType.NONE, f"{shown}: a rejection without a class"
-                assert verdict.hint, f"{shown}: a rejection without a hint"
+                assert verdict.error_type is not ErrorType.NONE, f"{label}: a rejection without a class"
+                assert verdict.hint, f"{label}: a rejection without a hint"
 
     def test_twice_the_text_takes_at_most_two_and_a_half_times_as_long(self) -> None:
         for pattern in PATTERNS:
@@ -210,7 +210,7 @@ def _judgement(verdict: VerificationResult) -> tuple[Any, ...]:
     return verdict.kind, verdict.error_type, verdict.confidence, verdict.hint, verdict.evidence, verdict.blame
 
 
-def _shown(output: Any) -> str:
+def _label(output: Any) -> str:
     try:
         return repr(output)[:80]
     except RecursionError:

@@ -117,10 +117,10 @@ def _train(asked: argparse.Namespace) -> None:
 def _labelled(asked: argparse.Namespace) -> list[LabelledCase]:
     """The cases that people have labelled or decided about; all of them with --trust-verifiers."""
     cases = [case for file in asked.cases for case in read_cases(file)]
-    told = [case for case in cases if asked.trust_verifiers or case.origin not in _VERDICTS]
-    if len(told) < len(cases):
-        print(f"{len(cases) - len(told)} outputs that only a verifier has judged were left out; --trust-verifiers counts them, too")
-    return told
+    trusted = [case for case in cases if asked.trust_verifiers or case.origin not in _VERDICTS]
+    if len(trusted) < len(cases):
+        print(f"{len(cases) - len(trusted)} outputs that only a verifier has judged were left out; --trust-verifiers counts them, too")
+    return trusted
 
 
 def _fit(asked: argparse.Namespace) -> int:

@@ -40,7 +40,7 @@ __all__ = ["finished_cases", "label_case", "replay", "review", "show_cases", "wr
 
 # Labelled cases from the logs of runs: outputs that were committed, rolled back, approved or denied. Changes nothing.
 #
-# A log keeps the text of what was committed or proposed. An output that was rejected at once is there if its run was told to keep it
+# A log keeps the text of what was committed or proposed. An output that was rejected at once is there if its run keeps such outputs
 # (``wrap(..., keep_rejected=True)``), else only its digest.
 
 
@@ -153,10 +153,10 @@ class _Reader:
             return None
         output = _as_json(data)
         assert self._admitted is not None  # the first record of every log
-        plan, told = plan_of(self._admitted.plan), self._admitted.task
+        plan, stored = plan_of(self._admitted.plan), self._admitted.task
         spec = plan.step(step)
         before = [(plan.name(one), *self._outputs[one]) for one in _seen_by(plan, step) if one in self._outputs]
-        task = Task(told.goal, _as_json(told.inputs), self._run_id)
+        task = Task(stored.goal, _as_json(stored.inputs), self._run_id)
         judged = Step(plan.name(step), _never_run, spec.goal or None, Criticality(spec.criticality))
         alone = VerifyInput(task, judged, output, attempt=attempt)
         names = [plan.spec.name, spec.name, request_text(alone), *(digest.hex() for _, _, digest in before)]
@@ -200,7 +200,7 @@ def _never_run(_: object) -> None:
     raise AssertionError("the step of a case is judged, never run")
 
 
-_SHOWN_CHARS_MAX = 160
+_LINE_CHARS_MAX = 160
 _READ_CHARS_MAX = 4_000  # of an output, and of what was given, where a person judges
 _ANSWERS = {"r": ErrorType.NONE, **{kind.value[0].lower(): kind for kind in ErrorType if kind is not ErrorType.NONE}}
 
@@ -215,8 +215,8 @@ async def _logged(asked: Namespace) -> list[LabelledCase]:
     """The cases in the logs of all finished runs of a store, or of the named ones."""
     from agentraft_ray.cluster.stores import LOOK_S, seal_of, settings_here, store_of  # noqa: PLC0415 - for this command alone
 
-    told = {name: getattr(asked, name) for name in ("store", "directory", "prefix", "durability")}
-    place = settings_here(**{name: value for name, value in told.items() if value is not None})
+    options = {name: getattr(asked, name) for name in ("store", "directory", "prefix", "durability")}
+    place = settings_here(**{name: value for name, value in options.items() if value is not None})
     runs = asked.runs.split(",") if asked.runs else None
     store = store_of(place, wait_s=LOOK_S)
     try:
@@ -280,8 +280,8 @@ def _headline(case: LabelledCase) -> str:
 
 
 def _start(text: str) -> str:
-    line = "".join(one if one.isprintable() else " " for one in text[: _SHOWN_CHARS_MAX + 1])
-    return line if len(line) <= _SHOWN_CHARS_MAX else f"{line[:_SHOWN_CHARS_MAX]} ..."
+    line = "".join(one if one.isprintable() else " " for one in text[: _LINE_CHARS_MAX + 1])
+    return line if len(line) <= _LINE_CHARS_MAX else f"{line[:_LINE_CHARS_MAX]} ..."
 
 
 def label_case(asked: Namespace) -> None:

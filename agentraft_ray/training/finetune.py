@@ -18,7 +18,7 @@ from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.prompt import PASS, classifier_texts
 
-__all__ = ["BASE", "Measured", "Settings", "finetune"]
+__all__ = ["BASE", "Settings", "finetune"]
 
 BASE = "answerdotai/ModernBERT-base"
 """150M weights, Apache-2.0; reads 8,192 tokens."""
@@ -39,7 +39,7 @@ class Settings(NamedTuple):
     seed: int = 0
 
 
-class Measured(NamedTuple):
+class Evaluation(NamedTuple):
     """The quality of the model on requests that it was not trained on."""
 
     recall: Proportion
@@ -52,7 +52,7 @@ class _Example(NamedTuple):
     group: str
 
 
-def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Measured:
+def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Evaluation:
     """Train on four fifths of the requests, measure on the others, and write the model to `out`. Uses all GPUs of this machine; blocks.
 
     Raises InvalidConfig for cases that lack right or wrong outputs, VerifierUnavailable without the packages of the extra `train`.
@@ -72,7 +72,7 @@ def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Me
     else:
         _train(train, test, out, settings)
     found = json.loads((out / _MEASURED).read_text(encoding="utf-8"))
-    return Measured(Proportion(*found["recall"]), Proportion(*found["false_alarms"]))
+    return Evaluation(Proportion(*found["recall"]), Proportion(*found["false_alarms"]))
 
 
 def _examples(cases: Sequence[LabelledCase], tokens_max: int) -> list[_Example]:

@@ -37,7 +37,7 @@ from agentraft_ray.values.instances import (
     python_scalar,
 )
 
-__all__ = ["Fitting", "flaw_of", "is_multiple"]
+__all__ = ["Fitting", "is_multiple"]
 
 BOUNDS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
 """What msgspec's `Meta` and `annotated_types` (hence pydantic's `Field`) can say about a value."""

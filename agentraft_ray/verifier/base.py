@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "GIVEN",
-    "Measured",
+    "CalibrationSummary",
     "PendingVerdict",
     "Spending",
     "VerificationResult",
@@ -165,7 +165,7 @@ _DEADLINE_S = Limits().verifier_timeout_s
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Measured(Protocol):
+class CalibrationSummary(Protocol):
     """What was measured of a verifier, as far as it decides whether that one may judge; a `Calibration` is one."""
 
     @property
@@ -429,7 +429,7 @@ class Verifier(ABC):
         """The same verifier without its calibration: what a calibration is bound to."""
         return self
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         """The calibrations of all models that may decide about a step of this criticality; None for one that has none."""
         return (None,) if self.uses_model(criticality) else ()
 
@@ -455,7 +455,7 @@ async def ask(verifier: Verifier, request: VerifyInput, *, bounded: bool = True)
         verdict = await (verifier.verify(request) if request.deadline_s is None or not bounded else _in_time(verifier, request))
         verdict = _usable(verifier, verdict)
         verdict = billed(verdict, request.spending)
-    except Exception as problem:  # noqa: BLE001 - the boundary: a verifier may be anybody's code
+    except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
         verdict = _broken(verifier, problem, request)
     if not verdict.verifier:
         verdict = verdict.by(verifier.name)
@@ -474,7 +474,7 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
         if verdict is None:
             return None
         verdict = _usable(verifier, verdict)
-    except Exception as problem:  # noqa: BLE001 - the boundary: a verifier may be anybody's code
+    except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
         verdict = _broken(verifier, problem, request)
     return verdict if verdict.verifier else verdict.by(verifier.name)
 

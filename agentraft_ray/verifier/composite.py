@@ -23,7 +23,7 @@ from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult, 
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import (
     GIVEN,
-    Measured,
+    CalibrationSummary,
     PendingVerdict,
     Verifier,
     VerifyInput,
@@ -39,7 +39,7 @@ from agentraft_ray.verifier.content import leaves, plain
 from agentraft_ray.verifier.schema import SchemaVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["AllOf", "CachedVerifier", "HedgedVerifier", "QuorumVerifier", "Rule", "StepVerifier"]
+__all__ = ["AllOf", "CachedVerifier", "HedgedVerifier", "QuorumVerifier", "StepVerifier"]
 
 # Panels: several verifiers, one verdict, with as few calls as possible.
 #
@@ -94,7 +94,7 @@ class QuorumVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return all(member.is_cheap(criticality) for member in self._members)
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return tuple(one for member in self._members for one in member.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
@@ -292,7 +292,7 @@ class StepVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return all(one.is_cheap(criticality) for one in self._both)
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return tuple(found for one in self._both for found in one.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
@@ -329,7 +329,7 @@ class StepVerifier(Verifier):
             one = self._both[number]
             try:
                 other = await one.second_opinion(asked, decided[number])
-            except Exception as problem:  # noqa: BLE001 - the boundary: a verifier may be anybody's code
+            except Exception as problem:  # noqa: BLE001 - a verifier is foreign code and may raise anything
                 return fault(problem, f"{one.name} raised {brief(problem)}", one.name, asked.spending)
             return await self._verdict(number, asked) if other is None and asked.is_suspect else other
 
@@ -421,7 +421,7 @@ class HedgedVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return all(member.is_cheap(criticality) for member in self._members)
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return tuple(one for member in dict.fromkeys(self._members) for one in member.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
@@ -531,7 +531,7 @@ class CachedVerifier(Verifier):
     def uncalibrated(self) -> Verifier:
         return self._verifier.uncalibrated
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return self._verifier.calibrations(criticality)
 
     def missing(self) -> tuple[str, ...]:

@@ -13,19 +13,7 @@ import msgspec
 
 from agentraft_ray.values.instances import json_like
 
-__all__ = [
-    "composed",
-    "data_of",
-    "fields_of",
-    "leaves",
-    "normalised",
-    "pieces",
-    "plain",
-    "render",
-    "strict_json",
-    "structured",
-    "windows",
-]
+__all__ = ["composed", "data_of", "fields_of", "leaves", "normalised", "pieces", "plain", "render", "strict_json", "structured", "windows"]
 
 _QUOTES = str.maketrans({"“": '"', "”": '"', "„": '"', "«": '"', "»": '"', "‘": "'", "’": "'", "‚": "'", "‐": "-", "‑": "-"})
 _HYPHENS = str.maketrans("‐‑", "--")

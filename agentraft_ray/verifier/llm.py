@@ -35,7 +35,7 @@ from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
 from agentraft_ray.verifier.prices import OWN_CALL, Billing, PriceTable
-from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, SYSTEM, Question, question, user_prompt
+from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, SYSTEM, PromptContext, question, user_prompt
 from agentraft_ray.verifier.untrusted_text import visible
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
@@ -217,19 +217,19 @@ class LLMVerifier(Verifier):
             said.append(judgement.reasoning)
         return VerificationResult.ok(confidence=lowest, reasoning=" ".join(said)[:_TEXT_CHARS_MAX], evidence=notes, **facts)
 
-    async def _prepared(self, request: VerifyInput) -> tuple[Question, list[str]]:
+    async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
         """The question and the windows of the output; in a thread where that reads the store or takes its time."""
 
         text = render(request.output)
         size, overlap = self._window
         is_judged = len(text) <= size * self._windows_max  # else there are too many windows, whatever their contents
 
-        def prepare() -> tuple[Question, list[str]]:
+        def prepare() -> tuple[PromptContext, list[str]]:
             return question(request, self._context_chars), list(windows(visible(text) if is_judged else text, size, overlap))
 
         if isinstance(request.history, (list, tuple)) and len(text) < _LONG_CHARS:
             return prepare()
-        prepared: tuple[Question, list[str]] = await in_thread(prepare)
+        prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
         return prepared
 
     async def _judge(self, user: str, timeout_s: float, spending: Spending) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:

@@ -26,7 +26,7 @@ __all__ = [
     "PROMPT_VERSION",
     "RENDERING_VERSION",
     "SYSTEM",
-    "Question",
+    "PromptContext",
     "classifier_texts",
     "compact",
     "question",
@@ -67,7 +67,7 @@ blame, or null}}"""
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class PromptContext:
     """What a verdict is about besides the output, made fit for a prompt. `left_out` says what did not fit, "" if all did."""
 
     step_goal: str
@@ -77,7 +77,7 @@ class Question:
     left_out: str
 
 
-def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Question:
+def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> PromptContext:
     """The question that `request` asks, with at most `context_chars` characters of context. It may read earlier outputs from a store.
 
     The goal of the task and its inputs get room first, then earlier outputs, the nearest ones first; older ones are not loaded.
@@ -95,10 +95,10 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Qu
         earlier.append((visible(step), text))
     unseen = len(request.history) - len(earlier)
     left_out = [f"{cut} characters"] * bool(cut) + [f"{unseen} earlier outputs"] * bool(unseen)
-    return Question(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out))
+    return PromptContext(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out))
 
 
-def user_prompt(asked: Question, window: str, number: int = 1, count: int = 1, form: str = "one JSON object") -> str:
+def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int = 1, form: str = "one JSON object") -> str:
     """The message about window `number` (from 1) of `count`; `window` is `visible` text, `form` what is to be answered."""
     texts = [asked.step_goal, asked.task_goal, asked.inputs, *(part for pair in asked.earlier for part in pair), window]
     fence = Fence(texts)

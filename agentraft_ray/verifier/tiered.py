@@ -9,7 +9,7 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import GIVEN, Measured, Verifier, VerifyInput, ask, rest_of, settable
+from agentraft_ray.verifier.base import GIVEN, CalibrationSummary, Verifier, VerifyInput, ask, rest_of, settable
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
@@ -71,7 +71,7 @@ class TieredVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return all(tier.is_cheap(criticality) for tier in (self.l1, *self._above(criticality)))
 
-    def calibrations(self, criticality: Criticality) -> tuple[Measured | None, ...]:
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         # For HIGH all of them: a second opinion comes from whichever tier has not decided.
         above = (self.l2, self.l3) if criticality is Criticality.HIGH else self._above(criticality)
         return tuple(one for tier in (self.l1, *above) if tier is not None for one in tier.calibrations(criticality))

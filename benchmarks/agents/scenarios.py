@@ -27,7 +27,6 @@ __all__ = [
     "Case",
     "Family",
     "Item",
-    "Pool",
     "RecordedSource",
     "Scenario",
     "Source",

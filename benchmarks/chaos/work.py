@@ -24,7 +24,6 @@ __all__ = [
     "GOAL",
     "JUDGE",
     "JUDGED",
-    "JUDGING",
     "PIPELINE",
     "TROUBLE",
     "TROUBLES",

@@ -26,7 +26,7 @@ from benchmarks.faults.reports import OUTCOMES, Cell, Report, Result, report_tex
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel, check_count, draw, key_of
 from benchmarks.terminal import WIDTH, Interval, heading, paragraph, percent, progress_on, share, table, wilson
 
-__all__ = ["CLASSES", "confusion_of", "facts_of", "live_counts", "request_of", "run_live", "task_of", "text_of"]
+__all__ = ["CLASSES", "confusion_of", "facts_of", "live_counts", "request_of", "run_live", "text_of"]
 
 # Texts for real verifiers: small questions about a company's quarter, right answers, and answers that are wrong in a known way.
 #

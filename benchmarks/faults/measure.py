@@ -38,13 +38,11 @@ __all__ = [
     "TrialHost",
     "TrialResult",
     "added",
-    "admitted",
     "comparison_of",
     "core_counts",
     "count_of",
     "evaluate",
     "measure",
-    "outcome_of",
     "verdict_of",
 ]
 

@@ -33,14 +33,14 @@ class Gate:
     def __init__(self, *providers: str) -> None:
         self.providers = providers
         self.opened = asyncio.Event()
-        self.under_way = self.most = 0
+        self.in_flight = self.most = 0
 
     async def __call__(self, asked):  # type: ignore[no-untyped-def]
         if asked.provider in self.providers:
-            self.under_way += 1
-            self.most = max(self.most, self.under_way)
+            self.in_flight += 1
+            self.most = max(self.most, self.in_flight)
             await self.opened.wait()
-            self.under_way -= 1
+            self.in_flight -= 1
         return Reply(verdict=PASS)
 
 
@@ -84,7 +84,7 @@ async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_o
     server.script = gate = Gate(provider)
     made = verifier(server, provider, limits=ProviderLimits(concurrency_max=3))
     asked = [asyncio.create_task(made.verify(request(f"output {n}"))) for n in range(8)]
-    await until(lambda: gate.under_way == 3)
+    await until(lambda: gate.in_flight == 3)
     limiter = next(iter(connections_here().rate_limiters.values()))
     await until(lambda: limiter.waiting == 5)
     gate.opened.set()
@@ -98,7 +98,7 @@ async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server:
     server.script = gate = Gate("openai")
     made = verifier(server, "openai", limits=ProviderLimits(concurrency_max=1, waiting_max=1, busy_retry_s=7.0))
     asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
-    await until(lambda: gate.under_way == 1)
+    await until(lambda: gate.in_flight == 1)
     refused = (await made.verify(request())).failure
     assert refused is not None
     assert (refused.kind, refused.retry_after_s) == (FaultKind.BUSY, 7.0)
@@ -113,7 +113,7 @@ async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) ->
     server.script = gate = Gate("openai")
     slow = verifier(server, "openai", limits=ProviderLimits(concurrency_max=2))
     stuck = [asyncio.create_task(slow.verify(request())) for _ in range(20)]
-    await until(lambda: gate.under_way == 2)
+    await until(lambda: gate.in_flight == 2)
     assert (await verifier(server, "anthropic").verify(request())).passed
     assert not any(one.done() for one in stuck)
     gate.opened.set()
@@ -125,7 +125,7 @@ async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelSer
     server.script = gate = Gate(provider)
     made = verifier(server, provider, limits=ProviderLimits(concurrency_max=1))
     first, second = (asyncio.create_task(made.verify(request())) for _ in range(2))
-    await until(lambda: gate.under_way == 1)
+    await until(lambda: gate.in_flight == 1)
     waiting = asyncio.create_task(made.verify(request()))
     limiter = next(iter(connections_here().rate_limiters.values()))
     await until(lambda: limiter.waiting == 2)
@@ -133,7 +133,7 @@ async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelSer
     first.cancel()
     gate.opened.set()
     assert (await second).passed
-    await until(lambda: limiter.under_way == 0)
+    await until(lambda: limiter.in_flight == 0)
     assert limiter.waiting == 0
 
 
@@ -153,7 +153,7 @@ async def test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_
     server.script = gate = Gate("openai")
     before = len(server.asked)
     asked = [asyncio.create_task(made.verify(request())) for _ in range(10)]
-    await until(lambda: gate.under_way == 1)
+    await until(lambda: gate.in_flight == 1)
     await asyncio.sleep(0.05)
     assert len(server.asked) == before + 1  # the others wait for what becomes of it
     gate.opened.set()

@@ -112,14 +112,14 @@ async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_
         refused = await one
         assert isinstance(refused, VerifierFault)
         assert (refused.kind, refused.retry_after_s) == (FaultKind.CLOSED, 60.0)
-    assert (limiter.under_way, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
+    assert (limiter.in_flight, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
 
 
 async def test_whoever_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
     limiter, gate, guard = RateLimiter("p:m", LIMITS), asyncio.Event(), Guard()
     asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)
-    assert (limiter.under_way, limiter.waiting) == (2, 3)
+    assert (limiter.in_flight, limiter.waiting) == (2, 3)
     full = await limiter.ask(guard, sending(DONE), 5.0)
     assert isinstance(full, VerifierFault)
     assert full.kind is FaultKind.BUSY
@@ -129,7 +129,7 @@ async def test_whoever_is_cancelled_in_any_state_leaves_nothing_behind() -> None
     gate.set()
     results = await asyncio.gather(*asked, return_exceptions=True)
     assert [result is DONE for result in results] == [False, True, False, True, True]
-    assert (limiter.under_way, limiter.waiting) == (0, 0)
+    assert (limiter.in_flight, limiter.waiting) == (0, 0)
     assert guard.outcomes.count("success") == 3
 
 

@@ -245,9 +245,9 @@ def _with_label(cases: Sequence[LabelledCase], run: str, step: str, label: Error
 
 def with_labels_of(cases: Iterable[LabelledCase], earlier: Iterable[LabelledCase]) -> list[LabelledCase]:
     """The cases, with the labels that people have given to the same outputs `earlier`; what they labelled and is gone now is kept."""
-    told = {case.place: case for case in earlier if case.origin == PERSON}
+    by_people = {case.place: case for case in earlier if case.origin == PERSON}
     found = []
     for case in cases:
-        known = told.pop(case.place, None)
+        known = by_people.pop(case.place, None)
         found.append(case if known is None else replace(case, expected=known.expected, origin=PERSON))
-    return [*found, *told.values()]
+    return [*found, *by_people.values()]

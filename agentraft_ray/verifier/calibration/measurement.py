@@ -22,7 +22,7 @@ from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration.cases import LabelledCase
 from agentraft_ray.verifier.content import strict_json
 
-__all__ = ["Calibration", "Measured", "Progress", "Proportion", "best_threshold", "measure", "verdicts_about", "verifier_at"]
+__all__ = ["Calibration", "Proportion", "best_threshold", "verdicts_about", "verifier_at"]
 
 _Z = 1.959963984540054  # 95%, two-sided
 
@@ -112,7 +112,7 @@ Progress = Callable[[int, int], object]
 _JUDGED = (VerdictKind.PASS, VerdictKind.REJECT)
 
 
-class Measured(NamedTuple):
+class Measurement(NamedTuple):
     """What was found, and the verifier that it was found of. The fields are those of `Calibration`."""
 
     verifier: Verifier
@@ -130,7 +130,7 @@ async def measure(
     at_a_time: int,
     deadline_s: float,
     progress: Progress | None,
-) -> Measured:
+) -> Measurement:
     """See `Calibration.measure`."""
     counted = list(cases)
     deciding: list[LabelledCase] = []
@@ -144,7 +144,7 @@ async def measure(
         right, wrong = (_confidences(deciding, verdicts, is_right=is_right) for is_right in (True, False))
         verifier = verifier.at_threshold(best_threshold(right, wrong, false_positive_rate))
     verdicts = await asker.ask(verifier, counted)
-    return Measured(verifier, _confusion(counted, verdicts), *_groups(counted, verdicts), len(deciding), asker.cost)
+    return Measurement(verifier, _confusion(counted, verdicts), *_groups(counted, verdicts), len(deciding), asker.cost)
 
 
 async def verdicts_about(
@@ -376,13 +376,13 @@ class Calibration:
     def save(self, path: Path | str) -> None:
         """Write it as JSON, all or nothing."""
         shares = {"all": self.recall, **{kind.value: share for kind, share in self.recall_by_class.items()}}
-        shown = {
-            "recall": {name: _shown(share) for name, share in shares.items()},
-            "false_positives": _shown(self.false_positives),
+        figures = {
+            "recall": {name: _figures(share) for name, share in shares.items()},
+            "false_positives": _figures(self.false_positives),
             "unanswered": self.unanswered,
             "cost": {"tokens": self.cost.tokens, "usd": self.cost.usd, "usd_at_least": self.cost.usd_at_least},
         }
-        text = json.dumps({"version": self.version, **self._measured(), "shown": shown}, indent=1, ensure_ascii=False)
+        text = json.dumps({"version": self.version, **self._measured(), "shown": figures}, indent=1, ensure_ascii=False)
         target = Path(path).resolve()  # a link stays one
         partial = target.with_name(f"{target.name}.partial")
         partial.write_text(text + "\n", encoding="utf-8")
@@ -460,5 +460,5 @@ def _counts(value: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, int]]
     return found
 
 
-def _shown(share: Proportion) -> dict[str, float | int | None]:
+def _figures(share: Proportion) -> dict[str, float | int | None]:
     return {"count": share.count, "of": share.of, "rate": share.rate, "low": round(share.low, 4), "high": round(share.high, 4)}

@@ -22,7 +22,7 @@ from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.vllm.process import Channel, Close, EngineReady, FromParent, RequestFailed, Start
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["main"]
+__all__ = []
 
 _SOURCE = "vllm"
 _ORPHAN_LOOK_S = 2.0

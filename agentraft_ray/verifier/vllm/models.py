@@ -102,11 +102,11 @@ def _plain(path: Path, name: str, model: str, mode: Mode) -> ServedModel:
 
 
 def _labels(model: str, id2label: Any) -> tuple[str, ...]:
-    told = id2label or {}
+    labels = id2label or {}
     try:
-        named = [str(label) for _, label in sorted((int(at), label) for at, label in told.items())]
+        named = [str(label) for _, label in sorted((int(at), label) for at, label in labels.items())]
     except (AttributeError, TypeError, ValueError):
-        raise InvalidConfig(f"{model}: id2label={told!r} in its config.json does not number labels") from None
+        raise InvalidConfig(f"{model}: id2label={labels!r} in its config.json does not number labels") from None
     found = tuple(map(label_of, named))
     if len(set(found)) != len(found) or PASS not in found or len(found) < 2 or not set(found) <= set(LABELS):
         raise InvalidConfig(
@@ -155,9 +155,9 @@ def _shapes(file: Path) -> list[list[int]]:
         with file.open("rb") as data:
             (length,) = struct.unpack("<Q", data.read(8))
             header = json.loads(data.read(min(length, _HEADER_BYTES_MAX)))
-        tensors = [told for name, told in header.items() if name != "__metadata__"]
-        ends = 8 + length + max((told["data_offsets"][1] for told in tensors), default=0)
-        shapes = [told["shape"] for told in tensors]
+        tensors = [tensor for name, tensor in header.items() if name != "__metadata__"]
+        ends = 8 + length + max((tensor["data_offsets"][1] for tensor in tensors), default=0)
+        shapes = [tensor["shape"] for tensor in tensors]
     except (OSError, ValueError, struct.error, LookupError, TypeError, AttributeError) as problem:
         raise InvalidConfig(f"{file} is no safetensors file, or damaged ({problem}); copy or export it again") from None
     if ends != size:
@@ -169,8 +169,8 @@ def digest_of_model(path: Path) -> str:
     """A digest of the weights in a directory and of its tokenizer."""
     tokenizer = next(name for name in _TOKENIZERS if (path / name).exists())
     files = [path / name for name in (*_COUNTED, tokenizer) if (path / name).exists()]
-    told = [(file.name, _digest_of_file(str(file), *_stamp(file))) for file in [*files, *_weights(path)]]
-    return hashlib.sha256(json.dumps(told).encode()).hexdigest()[:16]
+    digests = [(file.name, _digest_of_file(str(file), *_stamp(file))) for file in [*files, *_weights(path)]]
+    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()[:16]
 
 
 def _stamp(file: Path) -> Iterator[int]:

@@ -225,10 +225,10 @@ class VLLMVerifier(Verifier):
         if self._settings.mode == "classify":
             return _Question(classifier_texts(request, self._settings.tokens_max, self._windows_max))
         size = min(max(self._settings.tokens_max - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN), _WINDOW_CHARS_MAX)
-        shown = question(request, size)
+        context = question(request, size)
         parts = list(windows(visible(render(request.output)), size, size // 12))
-        texts = [without_specials(user_prompt(shown, part, number, len(parts), "one letter")) for number, part in enumerate(parts, 1)]
-        return _Question(texts, (f"not shown to the model: {shown.left_out}",) * bool(shown.left_out))
+        texts = [without_specials(user_prompt(context, part, number, len(parts), "one letter")) for number, part in enumerate(parts, 1)]
+        return _Question(texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out))
 
     async def _score(self, texts: Sequence[str], left_s: float) -> Scores | VerifierFault:
         visit = current_visit()
