@@ -91,7 +91,8 @@ async def test_the_code_of_an_error_may_be_a_number() -> None:
         raise error
 
     sdk = SimpleNamespace(chat=SimpleNamespace(completions=SimpleNamespace(create=create)))
-    fault = await OpenAIClient(sdk, openai.Timeout).send(ProviderConfig("openai", "m"), FULL, "system", "user", 5.0)
+    config = ProviderConfig("openai", "m")
+    fault = await OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key").send(config, FULL, "system", "user", 5.0)
     assert isinstance(fault, VerifierFault)
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)
 
