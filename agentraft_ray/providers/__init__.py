@@ -189,7 +189,7 @@ class FoundModel(NamedTuple):
 
 
 def find(environ: Mapping[str, str]) -> FoundModel | None:
-    """The provider that `environ` names or has credentials for and whose package is installed, or None; see `verifier.detection.detect`.
+    """The provider that `environ` names or has credentials for and whose package is installed, or None; see `verifier.detect`.
 
     Raises VerifierUnavailable for a forced provider that could not be asked.
     """

@@ -55,7 +55,7 @@ class LLMVerifier(Verifier):
 
     `complete_fn(system, user)` replaces the network call; it returns the reply as text, as a `Completion` with its tokens, or a
     `VerifierFault`, and a sync one runs in a thread. Without it the provider's SDK and credentials are needed, but only when the
-    verifier is asked. Without `provider` the environment decides, see `detection`.
+    verifier is asked. Without `provider` the environment decides, see `detect`.
 
     A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is INCOMPLETE without a call. An output over
     `window_chars` is judged in overlapping windows, in order: all must pass, the first that does not decides. One of more than

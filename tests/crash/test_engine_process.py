@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import signal
 import socket
@@ -176,8 +177,8 @@ def test_closing_ends_what_loads_and_what_it_started(vllm: Callable[[str], Path]
 def test_an_engine_that_ends_over_and_over_has_a_rest(vllm: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch) -> None:
     told = vllm(LOADING)
     engines = LocalEngines()
-    now = time.monotonic()  # and stands still, however long the starts take
-    monkeypatch.setattr(engine_process, "time", SimpleNamespace(monotonic=lambda: now))
+    skipped_s, readings = 0.0, itertools.count()  # the clock moves a millisecond at each reading, however long the starts take
+    monkeypatch.setattr(engine_process, "time", SimpleNamespace(monotonic=lambda: skipped_s + next(readings) / 1000))
 
     async def go() -> list[str]:
         said = []
@@ -199,6 +200,6 @@ def test_an_engine_that_ends_over_and_over_has_a_rest(vllm: Callable[[str], Path
     assert said[4].startswith("it is in a crash loop")
     for _ in range(4):
         assert asyncio.run(engines.score(SETTINGS, ["a text"])) == VerifierFault(FaultKind.OVERLOADED, said[4], "vllm", 30.0)
-    now = time.monotonic() + 120.0
+    skipped_s = 120.0
     assert not isinstance(engines._of(SETTINGS), VerifierFault), "asking does not make its rest longer"
     engines.close()
