@@ -23,7 +23,7 @@ from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.protocol.messages import Verdict, VerdictReturned
 from agentraft_ray.protocol.records import Payload, TaskRecord
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
-from agentraft_ray.providers.lanes import EndpointGuard
+from agentraft_ray.providers.rate_limiter import EndpointGuard
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions, task_copy
 from agentraft_ray.runtime.outputs import History, LoggedOutputs
@@ -32,8 +32,7 @@ from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.verifier.base import Spending, VerifyInput
-from agentraft_ray.verifier.engine.port import Scores
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 __all__ = ["ClusterEngines", "VerifierActor", "VerifierSettings"]
 
@@ -42,7 +41,7 @@ _SOURCE = "vllm"
 
 
 class ClusterEngines:
-    """See `verifier.engine.port.Engines`. Belongs to one event loop. `client` names this life of its process; each model has `count`
+    """See `verifier.vllm.settings.Engines`. Belongs to one event loop. `client` names this life of its process; each model has `count`
     engine actors, which share its requests. A request whose engine is lost is sent again: scoring has no effects."""
 
     def __init__(self, client: str, deployment: str, count: int, peer: Callable[[str], Peer], timings: Timings | None = None) -> None:

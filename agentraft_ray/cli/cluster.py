@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray.cli.exit_codes import FAILED, OK
 from agentraft_ray.cli.options import json_option, store_options
-from agentraft_ray.cli.printing import Printer, count
+from agentraft_ray.cli.output import FAILED, OK, Printer, count
 from agentraft_ray.cluster.signals import until_told
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.private_files import open_private, private_folder
@@ -143,8 +142,8 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
     printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
     rows = []
     for actor, figures in sorted(stats.items()):
-        shown = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
-        rows.append((actor, shown))
+        text = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
+        rows.append((actor, text))
     printer.table(("actor", "figures"), rows)
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agentraft_ray.cli.options import json_option, store_options
-from agentraft_ray.cli.printing import Printer
+from agentraft_ray.cli.output import Printer
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _way_to(address: Address, private: Path) -> str:
 
 
 def _print_token(printer: Printer, name: str, scopes: tuple[str, ...]) -> None:
-    from agentraft_ray.serve.tokens import SCOPES, new_token  # noqa: PLC0415
+    from agentraft_ray.serve.auth import SCOPES, new_token  # noqa: PLC0415
 
     secret, line = new_token(name, scopes or SCOPES)
     if printer.as_json:

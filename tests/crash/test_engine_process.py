@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import signal
 import socket
@@ -16,11 +17,9 @@ from types import SimpleNamespace
 import pytest
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.engine import local
-from agentraft_ray.verifier.engine.local import LocalEngines
-from agentraft_ray.verifier.engine.messages import Channel, Start
-from agentraft_ray.verifier.engine.process import EngineProcess
-from agentraft_ray.verifier.engine.settings import EngineSettings
+from agentraft_ray.verifier.vllm import process as engine_process
+from agentraft_ray.verifier.vllm.process import Channel, EngineProcess, LocalEngines, Start
+from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 30.0
@@ -45,8 +44,8 @@ class VLLMEngine:
     def take(self, message): pass
     def step(self): exec(os.environ["STEP"])
 
-sys.modules["agentraft_ray.verifier.engine.vllm_engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
-from agentraft_ray.verifier.engine import host
+sys.modules["agentraft_ray.verifier.vllm.engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
+from agentraft_ray.verifier.vllm import host
 host._ORPHAN_LOOK_S, host._STEP_S_MAX = 0.05, 0.2
 host.main(int(sys.argv[1]))
 """
@@ -155,8 +154,8 @@ def test_an_engine_ends_with_its_program_however_that_ends(vllm: Callable[[str],
     told = vllm(LOADING)
     program = (
         "import time\n"
-        "from agentraft_ray.verifier.engine.process import EngineProcess\n"
-        "from agentraft_ray.verifier.engine.settings import EngineSettings\n"
+        "from agentraft_ray.verifier.vllm.process import EngineProcess\n"
+        "from agentraft_ray.verifier.vllm.settings import EngineSettings\n"
         "engine = EngineProcess(EngineSettings(model='/models/judge'))\n"
         "time.sleep(3600)\n"
     )
@@ -178,8 +177,8 @@ def test_closing_ends_what_loads_and_what_it_started(vllm: Callable[[str], Path]
 def test_an_engine_that_ends_over_and_over_has_a_rest(vllm: Callable[[str], Path], monkeypatch: pytest.MonkeyPatch) -> None:
     told = vllm(LOADING)
     engines = LocalEngines()
-    now = time.monotonic()  # and stands still, however long the starts take
-    monkeypatch.setattr(local, "time", SimpleNamespace(monotonic=lambda: now))
+    skipped_s, readings = 0.0, itertools.count()  # the clock moves a millisecond at each reading, however long the starts take
+    monkeypatch.setattr(engine_process, "time", SimpleNamespace(monotonic=lambda: skipped_s + next(readings) / 1000))
 
     async def go() -> list[str]:
         said = []
@@ -201,6 +200,6 @@ def test_an_engine_that_ends_over_and_over_has_a_rest(vllm: Callable[[str], Path
     assert said[4].startswith("it is in a crash loop")
     for _ in range(4):
         assert asyncio.run(engines.score(SETTINGS, ["a text"])) == VerifierFault(FaultKind.OVERLOADED, said[4], "vllm", 30.0)
-    now = time.monotonic() + 120.0
+    skipped_s = 120.0
     assert not isinstance(engines._of(SETTINGS), VerifierFault), "asking does not make its rest longer"
     engines.close()
