@@ -44,7 +44,7 @@ from agentraft_ray.protocol.records import AttemptFailed, Record, RolledBack, Ru
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.taxonomy import FailureCause
-from benchmarks.chaos.strikes import SHARDS, VERIFIERS, WORKERS, Fault, Strike, Striker, Watch
+from benchmarks.chaos.strikes import SHARDS, WORKERS, Fault, Strike, Striker, Watch
 from benchmarks.chaos.work import BEGAN, GOAL, JUDGED, PIPELINE, TROUBLE, TROUBLES, Line, Tally, expected_values, inputs_of, read_all
 from benchmarks.terminal import paragraph
 
@@ -232,7 +232,8 @@ class _Judge:
 
 KILLED = ("coordinator", "worker", "verifier", "store", "breaker", "server")
 STALLED = ("stall", "zombie")
-KILL_P95_S, STALL_P95_S = 5.0, 3.0
+KILL_P95_S, STALL_P95_S = 4.4, 3.0
+REDUNDANT_KILL_P95_S = 3.0  # with a second verifier, beside the second coordinator
 MAX_RETRIES = 8  # killed workers and planned troubles use some up; a run must not fail for that
 FAILURE_THRESHOLD = 10_000  # a quarter of all first attempts is rejected on purpose; no breaker is to open for it
 
@@ -262,6 +263,7 @@ class Findings(msgspec.Struct):
     audited: Audited = msgspec.field(default_factory=Audited)
     stuck: list[str] = []  # what did not resume, or did not come back, in time
     seconds: float = 0.0
+    verifiers: int = 1
 
     @property
     def effective(self) -> int:
@@ -330,20 +332,20 @@ class Runs:
 class _Campaign:
     """One cluster and what is done to it. `directory` is its own and empty."""
 
-    def __init__(self, directory: Path, *, count: int, runs: int, seed: int, tell: Callable[[str], None]) -> None:
+    def __init__(self, directory: Path, *, count: int, runs: int, seed: int, verifiers: int, tell: Callable[[str], None]) -> None:
         self._count = count
         self._plan = faults(seed)
         self._tell = tell
         self.server = EmbeddedServer(directory / "data")
         self.runs = Runs.under(directory, lambda number: trouble_of(seed, number), runs, "chaos")
         self._tally = Tally(self.runs.tally)
-        self.found = Findings(seed, count)
+        self.found = Findings(seed, count, verifiers=verifiers)
 
     def run(self) -> Findings:
         """Strike until there were enough faults and runs, and let every run end; the logs are not judged yet."""
         started = time.monotonic()
         with Cluster.launch(
-            name="chaos", shards=SHARDS, workers=WORKERS, worker_cpus=0.5, verifiers=VERIFIERS, directory=self.server.directory,
+            name="chaos", shards=SHARDS, workers=WORKERS, worker_cpus=0.5, verifiers=self.found.verifiers, directory=self.server.directory,
             num_cpus=4, lease_ttl_s=_LEASE_TTL_S, hung_s=60.0, worker_hung_s=120.0, restarts_max=1_000_000, log_to_driver=False,
         ) as cluster:  # fmt: skip
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
@@ -369,7 +371,7 @@ class _Campaign:
 
     async def _striking(self) -> None:
         watch = Watch(unquote(self.server.url.removeprefix("unix://")))
-        striker = Striker("chaos", self.server, self._tally, watch, self.runs.live)
+        striker = Striker("chaos", self.found.verifiers, self.server, self._tally, watch, self.runs.live)
         try:
             while not self._has_enough():
                 await self._strike(striker, watch, next(self._plan))
@@ -433,9 +435,9 @@ async def cases(store_url: str, runs: Runs, tally: Iterable[Line]) -> AsyncItera
         await store.close()
 
 
-def run_campaign(directory: Path, *, count: int, runs: int, seed: int, tell: Callable[[str], None]) -> Findings:
+def run_campaign(directory: Path, *, count: int, runs: int, seed: int, verifiers: int, tell: Callable[[str], None]) -> Findings:
     """Bring about `count` effective faults over at least `runs` runs; then judge every log."""
-    campaign = _Campaign(directory, count=count, runs=runs, seed=seed, tell=tell)
+    campaign = _Campaign(directory, count=count, runs=runs, seed=seed, verifiers=verifiers, tell=tell)
     found = campaign.run()
     with campaign.server:  # the cluster was its last user; the audit needs it
         asyncio.run(judge(found.audited, campaign.server, campaign.runs))
@@ -459,11 +461,12 @@ def shortfalls(found: Findings) -> list[str]:
     short += found.stuck
     if found.effective < found.faults:
         short.append(f"{found.effective} effective faults; {found.faults} were wanted")
-    for kinds, limit_s, what in ((KILLED, KILL_P95_S, "a killed process"), (STALLED, STALL_P95_S, "the end of a stall")):
+    kill_p95_s = KILL_P95_S if found.verifiers == 1 else REDUNDANT_KILL_P95_S
+    for kinds, limit_s, what in ((KILLED, kill_p95_s, "a killed process"), (STALLED, STALL_P95_S, "the end of a stall")):
         times = _recoveries(found, kinds)
         p95 = percentile(times, 0.95)
         if len(times) >= _JUDGED_MIN and p95 > limit_s:
-            short.append(f"p95 from {what} to the next commit is {p95:.2f} s; {limit_s:.0f} s are allowed")
+            short.append(f"p95 from {what} to the next commit is {p95:.2f} s; {limit_s:g} s are allowed")
     return short
 
 

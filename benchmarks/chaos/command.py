@@ -54,7 +54,7 @@ def _carried_out(options: argparse.Namespace, directory: Path) -> tuple[msgspec.
         found = asyncio.run(kill9.run_kills(directory, kills=kills, seed=options.seed, tell=tell))
     else:
         count, runs = options.faults or (_QUICK_FAULTS if quick else _FAULTS), options.runs or (_QUICK_RUNS if quick else _RUNS)
-        found = campaign.run_campaign(directory, count=count, runs=runs, seed=options.seed, tell=tell)
+        found = campaign.run_campaign(directory, count=count, runs=runs, seed=options.seed, verifiers=options.verifiers, tell=tell)
     return found, list(campaign.lines(found)), campaign.shortfalls(found)
 
 
@@ -69,6 +69,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--plan", choices=("cluster", "kill9", "cascade"), default="cluster", help="(default cluster)")
     parser.add_argument("--faults", type=int, help=f"that hit work in flight (default {_FAULTS:,}; of kill9 {_KILLS})")
     parser.add_argument("--runs", type=int, help=f"at least (default {_RUNS:,}; of cascade {_CASCADE_RUNS:,})")
+    parser.add_argument("--verifiers", type=int, choices=(1, 2), default=1, help="of the plan cluster (default 1)")
     parser.add_argument("--seed", type=int, default=1, help="of the plan (default 1)")
     parser.add_argument("--quick", action="store_true", help="a small one: 3 minutes on a cluster, half a minute otherwise")
     parser.add_argument("--directory", default=None, help="where the data directory goes (default: the system's temporary one)")

@@ -23,9 +23,9 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
 from benchmarks.chaos.work import Tally
 
-__all__ = ["SHARDS", "STALL_S", "VERIFIERS", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
+__all__ = ["SHARDS", "STALL_S", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
 
-SHARDS, WORKERS, VERIFIERS = 2, 2, 1
+SHARDS, WORKERS = 2, 2
 STALL_S = 6.0  # the client gives a call 5 s
 
 _FLIGHT_S = 3.0  # how long work in flight is waited for; a process without any is struck all the same, and it does not count
@@ -65,8 +65,11 @@ class Strike(msgspec.Struct):
 class Striker:
     """Injects the faults of a campaign. `live` gives the runs that are in flight."""
 
-    def __init__(self, deployment: str, server: EmbeddedServer, tally: Tally, watch: Watch, live: Callable[[], set[str]]) -> None:
+    def __init__(
+        self, deployment: str, verifiers: int, server: EmbeddedServer, tally: Tally, watch: Watch, live: Callable[[], set[str]]
+    ) -> None:
         self._deployment = deployment
+        self._verifiers = verifiers
         self._server = server
         self._tally = tally
         self._watch = watch
@@ -96,7 +99,7 @@ class Striker:
         everybody = [names.store(self._deployment), names.breaker(self._deployment)]
         everybody += [names.coordinator(self._deployment, index) for index in range(SHARDS)]
         everybody += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
-        everybody += [names.verifier(self._deployment, index) for index in range(VERIFIERS)]
+        everybody += [names.verifier(self._deployment, index) for index in range(self._verifiers)]
         for name in everybody:
             await self._pid(name)
         await self._server_pid()
@@ -105,7 +108,7 @@ class Striker:
 
     async def _kill_busy(self, fault: Fault) -> Strike:
         """A worker or verifier, at a moment at which it has something in flight."""
-        count = WORKERS if fault.kind == "worker" else VERIFIERS
+        count = WORKERS if fault.kind == "worker" else self._verifiers
         number = int(fault.victim * count)
         name = names.worker(self._deployment, "", number) if fault.kind == "worker" else names.verifier(self._deployment, number)
         pid = await self._pid(name)
