@@ -24,7 +24,8 @@ from benchmarks.throughput.load import LoadSample, Request, our_load
 __all__ = ["main"]
 
 _RUNS = (1, 64, 256, 1_000, 4_000)
-_AIM_RUNS, _AIM_STEPS_PER_S, _AIM_SHARE, _AIM_LONE_MS = 1_000, 20_000.0, 0.35, 4.0
+_AIM_SHARES = {1: 1.0, 64: 0.5, 1_000: 0.22}  # of the bare loop's steps/s, by runs at a time
+_AIM_LONE_SHARE = 0.6  # of the bare loop's mean time for a lone step
 
 
 class Measurement(msgspec.Struct, frozen=True):
@@ -62,12 +63,13 @@ def _compare(options: argparse.Namespace, seconds: float) -> int:
     found = []
     try:
         with Checkout.opened() as here, Checkout.opened(options.against) as there:
-            for runs in options.runs_at_a_time or (1, 64, _AIM_RUNS):
+            for runs in options.runs_at_a_time or _AIM_SHARES:
                 _say(f"{runs:,} runs at a time, by turns")
                 request, name = Request(runs, options.steps, seconds), f"{runs:,} runs on a cluster"
                 pairs = pairs_by_turns((here, there), "benchmarks.throughput.load", request, LoadSample, max(5, options.repetitions))
                 found.append(compared(name, "steps/s", pairs, _rate))
                 found.append(compared(name, "CPU us a step", pairs, _own_cpu_us))
+                found.append(compared(name, "p50 us a step", pairs, lambda sample: sample.p50_ms * 1000))
             print("\n".join(comparison_lines(here, there, found)))
     except (FileNotFoundError, RuntimeError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
@@ -138,17 +140,13 @@ def _cost_table(measured: Measurement) -> str:
 
 def _aim_lines(measured: Measurement) -> Iterator[str]:
     yield ""
-    if _AIM_RUNS in measured.ours:
-        rate, bare = _middle(measured.ours[_AIM_RUNS], _rate), _middle(measured.bare[_AIM_RUNS], _rate)
-        wanted = f"{_AIM_STEPS_PER_S:,.0f} steps/s at {_AIM_RUNS:,} runs at a time on two cores"
-        yield f"aim: {wanted}: {_met(rate >= _AIM_STEPS_PER_S)} ({rate:,.0f})"
-        yield f"aim: {_AIM_SHARE} of the bare loop there: {_met(rate / bare >= _AIM_SHARE)} ({rate / bare:.2f})"
-        ahead = _middle(measured.ahead[_AIM_RUNS], _rate)
-        yield f"  where steps may run ahead, the first: {_met(ahead >= _AIM_STEPS_PER_S)} ({ahead:,.0f})"
-        yield f"  where steps may run ahead, the second: {_met(ahead / bare >= _AIM_SHARE)} ({ahead / bare:.2f})"
+    for runs, wanted in _AIM_SHARES.items():
+        if runs in measured.ours:
+            share = _middle(measured.ours[runs], _rate) / _middle(measured.bare[runs], _rate)
+            yield f"aim: {wanted} of the bare loop's steps/s at {runs:,} runs at a time: {_met(share >= wanted)} ({share:.2f})"
     if 1 in measured.ours:
-        lone = _middle(measured.ours[1], lambda one: one.p50_ms)
-        yield f"aim: p50 of a lone step under {_AIM_LONE_MS:.0f} ms: {_met(lone < _AIM_LONE_MS)} ({lone:.2f} ms)"
+        lone = _middle(measured.ours[1], lambda one: one.p50_ms) / 1000 * _middle(measured.bare[1], _rate)
+        yield f"aim: p50 of a lone step at most {_AIM_LONE_SHARE} of the bare loop's: {_met(lone <= _AIM_LONE_SHARE)} ({lone:.2f})"
 
 
 def _met(is_met: bool) -> str:

@@ -86,6 +86,7 @@ class OurLoad:
         """
         rounds = self._rounds.get((runs, steps, ahead))
         if rounds is None:
+            self._measure(runs, steps, runs, ahead)  # loads the pipeline and connects, which would make the warm-up look slow
             warm_up = self._measure(runs, steps, max(runs, _WARM_UP_STEPS // steps), ahead)
             rounds = self._rounds[runs, steps, ahead] = max(1, round(warm_up.steps_per_s * seconds / steps))
         return self._measure(runs, steps, max(runs, rounds), ahead)
