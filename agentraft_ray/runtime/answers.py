@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from pydantic import TypeAdapter, ValidationError
-from pydantic.errors import PydanticUserError
-
 __all__ = ["AnswerForm"]
 
 _SCHEMA_CHARS_MAX = 4_000
@@ -17,6 +14,8 @@ class AnswerForm:
     """The form of an answer: ``int``, a date, an Enum, a dataclass, a pydantic model ... Raises TypeError for what is no type of data."""
 
     def __init__(self, kind: Any) -> None:
+        from pydantic import PydanticUserError, TypeAdapter  # noqa: PLC0415 - every actor would start a tenth of a second later
+
         try:
             self._adapter = TypeAdapter(kind)
             schema = json.dumps(self._adapter.json_schema())
@@ -29,6 +28,8 @@ class AnswerForm:
 
         Raises ValueError with what is wrong with it.
         """
+        from pydantic import ValidationError  # noqa: PLC0415
+
         try:
             return self._adapter.validate_strings(answer)
         except ValidationError as error:
