@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import Sequence
 
 from agentraft_ray.actors.pending_runs import OUTAGES, PendingRun, PendingRuns, shut_down_error
-from agentraft_ray.actors.pipelines import LoadedProgram
+from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.client_messages import (
-    SHARD_FULL,
+    COORDINATOR_FULL,
     UNKNOWN_DEFINITION,
     RunSubmission,
     SubmissionAccepted,
@@ -30,8 +30,8 @@ class Admissions:
 
     def __init__(self, pending_runs: PendingRuns) -> None:
         self._pending_runs = pending_runs
-        self._shard = pending_runs.scheduler
-        self._programs = pending_runs.programs
+        self._scheduler = pending_runs.scheduler
+        self._pipelines = pending_runs.pipelines
         self._logs = pending_runs.logs
         self._store = pending_runs.store
         self._subscriptions = pending_runs.subscriptions
@@ -40,35 +40,35 @@ class Admissions:
         """Admit tasks. Returns when each one is stored, refused, or put off because the coordinator is full."""
         session = self._subscriptions.welcome(client)
         answers: dict[int, SubmissionAccepted] = {}
-        tasks: list[tuple[int, RunSubmission, LoadedProgram]] = []
+        tasks: list[tuple[int, RunSubmission, LoadedPipeline]] = []
         for at, one in enumerate(submissions):
-            program = self._programs.use(one.definition)
-            if self._shard.is_draining:
+            hosted = self._pipelines.use(one.definition)
+            if self._scheduler.is_draining:
                 answers[at] = _refused(one.run_id, shut_down_error())
-            elif one.task is None and (program is not None or not one.definition or one.run_id in self._shard.runs):
-                answers[at] = self._pending_runs.attach(one.run_id, client, one.listening, program)
-            elif program is None:
+            elif one.task is None and (hosted is not None or not one.definition or one.run_id in self._scheduler.runs):
+                answers[at] = self._pending_runs.attach(one.run_id, client, one.listening, hosted)
+            elif hosted is None:
                 answers[at] = SubmissionAccepted(one.run_id, False, UNKNOWN_DEFINITION, "register the definition first")
-            elif one.run_id in self._shard.runs:
-                answers[at] = self._attach_task(one, program, client)
+            elif one.run_id in self._scheduler.runs:
+                answers[at] = self._attach_task(one, hosted, client)
             else:
-                tasks.append((at, one, program))
-        with_room = await self._with_room(tasks, is_patient=not answers)
-        answers |= {at: SubmissionAccepted(one.run_id, False, SHARD_FULL) for at, one, _ in tasks[len(with_room) :]}
+                tasks.append((at, one, hosted))
+        with_room = await self._with_room(tasks, may_wait=not answers)
+        answers |= {at: SubmissionAccepted(one.run_id, False, COORDINATOR_FULL) for at, one, _ in tasks[len(with_room) :]}
         if with_room:
             answers |= await self._admit(client, with_room)
         return SubmissionReplies(session, [answers[at] for at in range(len(submissions))])
 
-    def _attach_task(self, one: RunSubmission, program: LoadedProgram, client: str) -> SubmissionAccepted:
-        state = self._shard.runs[one.run_id].state
+    def _attach_task(self, one: RunSubmission, hosted: LoadedPipeline, client: str) -> SubmissionAccepted:
+        state = self._scheduler.runs[one.run_id].state
         assert one.task is not None
-        if not is_same(one.task, state.task) or program.plan.fingerprint != state.plan.fingerprint:
-            return _refused(one.run_id, conflict(one.run_id, (state.task, state.plan), one.task, program.plan))
-        return self._pending_runs.attach(one.run_id, client, one.listening, program)
+        if not is_same(one.task, state.task) or hosted.plan.fingerprint != state.plan.fingerprint:
+            return _refused(one.run_id, conflict(one.run_id, (state.task, state.plan), one.task, hosted.plan))
+        return self._pending_runs.attach(one.run_id, client, one.listening, hosted)
 
     async def _with_room(
-        self, tasks: list[tuple[int, RunSubmission, LoadedProgram]], is_patient: bool
-    ) -> list[tuple[int, RunSubmission, LoadedProgram]]:
+        self, tasks: list[tuple[int, RunSubmission, LoadedPipeline]], may_wait: bool
+    ) -> list[tuple[int, RunSubmission, LoadedPipeline]]:
         """The first of these tasks, as many as may come in; waits a while for room for one of them."""
         pending_runs = self._pending_runs
         deadline = asyncio.get_running_loop().time() + pending_runs.timings.room_wait_s
@@ -80,19 +80,19 @@ class Admissions:
                     break
                 count += 1
             left_s = deadline - asyncio.get_running_loop().time()
-            if count or not tasks or not is_patient or left_s <= 0:
+            if count or not tasks or not may_wait or left_s <= 0:
                 return tasks[:count]
             pending_runs.has_left.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(left_s):
                     await pending_runs.has_left.wait()
 
-    async def _admit(self, client: str, tasks: Sequence[tuple[int, RunSubmission, LoadedProgram]]) -> dict[int, SubmissionAccepted]:
+    async def _admit(self, client: str, tasks: Sequence[tuple[int, RunSubmission, LoadedPipeline]]) -> dict[int, SubmissionAccepted]:
         """Have the store decide about every task: it is new, it is the one that has the id already, or another one has it."""
         pending_runs = self._pending_runs
         made = [
-            PendingAdmission(self._logs, one.run_id, one.task, _plan(one, program), pending_runs.owner, one.trace)  # type: ignore[arg-type]
-            for _, one, program in tasks
+            PendingAdmission(self._logs, one.run_id, one.task, _plan(one, hosted), pending_runs.owner, one.trace)  # type: ignore[arg-type]
+            for _, one, hosted in tasks
         ]
         pending_runs.admitting += len(made)
         try:
@@ -101,7 +101,7 @@ class Admissions:
             pending_runs.admitting -= len(made)
         answers: dict[int, SubmissionAccepted] = {}
         # New runs come first, with no wait between them: while the log of another is read, a recovery could take one and move it on.
-        for (at, one, program), admission, answer in sorted(zip(tasks, made, stored, strict=True), key=lambda three: _exists(three[2])):
+        for (at, one, hosted), admission, answer in sorted(zip(tasks, made, stored, strict=True), key=lambda three: _exists(three[2])):
             try:
                 await admission.settle(answer)
             except AgentRaftError as error:
@@ -110,10 +110,10 @@ class Admissions:
                     pending_runs.expect_closed(one.run_id)
                 continue
             answers[at] = SubmissionAccepted(one.run_id, admission.created)
-            if admission.is_claimed and one.run_id not in self._shard.runs and one.run_id not in pending_runs.pending:
-                pending_runs.adopt(PendingRun(one.run_id, {client: one.listening}), program, admission.state, admission.trace)
+            if admission.is_claimed and one.run_id not in self._scheduler.runs and one.run_id not in pending_runs.pending:
+                pending_runs.adopt(PendingRun(one.run_id, {client: one.listening}), hosted, admission.state, admission.trace)
             else:
-                pending_runs.attach(one.run_id, client, one.listening, program)
+                pending_runs.attach(one.run_id, client, one.listening, hosted)
         return answers
 
 
@@ -121,8 +121,8 @@ def _exists(answer: Admission | StoreError) -> bool:
     return isinstance(answer, Admission) and not answer.created
 
 
-def _plan(one: RunSubmission, program: LoadedProgram) -> Plan:
-    return program.plan if one.budget is None else program.plan.within(one.budget)
+def _plan(one: RunSubmission, hosted: LoadedPipeline) -> Plan:
+    return hosted.plan if one.budget is None else hosted.plan.within(one.budget)
 
 
 def _refused(run_id: str, error: AgentRaftError) -> SubmissionAccepted:

@@ -20,7 +20,7 @@ from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.failover import Failover
 from agentraft_ray.actors.notifications import Notifications
 from agentraft_ray.actors.pending_runs import OUTAGES, PendingRuns
-from agentraft_ray.actors.pipelines import LiveRun, LoadedProgram, Programs, load_at_workers
+from agentraft_ray.actors.pipelines import LiveRun, LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.rpc import names
@@ -41,7 +41,7 @@ from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.scheduler import AppendQueue, Scheduler
 from agentraft_ray.runtime.store_watcher import in_turn
 
-__all__ = ["CoordinatorActor", "ShardSettings"]
+__all__ = ["CoordinatorActor", "CoordinatorSettings"]
 
 
 class LeaseWatch:
@@ -74,11 +74,11 @@ class LeaseWatch:
                 _log.debug("coordinator %d does not know yet whether it was replaced: %s", self._index, error)
                 await asyncio.sleep(self._poll_s)
 
-    async def see_what_is_left(self, let_go: Callable[[], Awaitable[int]]) -> None:
+    async def check_ownership(self, drop_taken_over: Callable[[], Awaitable[int]]) -> None:
         """The lease had ended before it was renewed, as after a stop of this process: see which runs are still ours."""
         lapses = self._owner.lapses
         try:
-            lost = await let_go()
+            lost = await drop_taken_over()
         except StoreError as error:
             _log.debug("the owners of its runs are not known yet: %s", error)
             return
@@ -95,7 +95,7 @@ class Inboxes:
 
     def __init__(self, pending_runs: PendingRuns, poll_s: float) -> None:
         self._pending_runs = pending_runs
-        self._shard = pending_runs.scheduler
+        self._scheduler = pending_runs.scheduler
         self._store = pending_runs.store
         self._poll_s = poll_s
 
@@ -104,21 +104,21 @@ class Inboxes:
         with contextlib.suppress(StoreError):  # it is found when the store is back
             waiting = []
             for run_id in run_ids:
-                commands = await self._store.inbox(run_id) if run_id in self._shard.runs else ()
+                commands = await self._store.inbox(run_id) if run_id in self._scheduler.runs else ()
                 if commands:
-                    self._shard.take(run_id, commands)
-                live = self._shard.runs.get(run_id)
+                    self._scheduler.take(run_id, commands)
+                live = self._scheduler.runs.get(run_id)
                 if live is not None and live.state.parked is not None:
                     waiting.append(live)
             if waiting:
-                await self._pending_runs.let_go(waiting)
+                await self._pending_runs.drop_taken_over(waiting)
 
     async def watch(self) -> None:
         """Loop: find changes that were not announced."""
         turn = 0
         while True:
             await asyncio.sleep(self._poll_s)
-            runs, turn = in_turn(self._shard.runs, turn)
+            runs, turn = in_turn(self._scheduler.runs, turn)
             await self.look(runs)
 
 
@@ -129,7 +129,7 @@ _RESERVED_CREDITS_MAX = 1  # the same for one that does one step at a time, so t
 _GC_THRESHOLD = 50_000  # a coordinator holds many live objects, which every collection would visit
 
 
-class ShardSettings(msgspec.Struct, frozen=True):
+class CoordinatorSettings(msgspec.Struct, frozen=True):
     """What a coordinator is started with. `cluster` is random per launch; `groups` = the names of the workers of each group."""
 
     deployment: str
@@ -161,7 +161,7 @@ class CoordinatorActor(ControlledActor):
     ) -> None:
         super().__init__(observing)
         self.timings = timings or Timings()
-        spec: ShardSettings = decode(settings, ShardSettings)
+        spec: CoordinatorSettings = decode(settings, CoordinatorSettings)
         self.settings = spec
         self._client = _client_stem(spec, spec.index) + self.incarnation
         self._make_peer = peer or ray_peer
@@ -172,20 +172,22 @@ class CoordinatorActor(ControlledActor):
         self.subscriptions = Subscriptions(
             self.incarnation, hold_s=self.timings.collect_hold_s, silent_s_max=self.timings.silent_s_max, clock=self.timings.clock
         )
-        seal = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
+        cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
-        self.store.own_seal = seal
+        self.store.own_cipher = cipher
         self.owner = Owner(self.store, spec.limits.lease_ttl_s, f"{spec.cluster}.{spec.index}.")
         self.lease = LeaseWatch(self.owner, spec.index, self.timings.others_poll_s)
-        self.programs = Programs(self.store)
+        self.pipelines = LoadedPipelines(self.store)
         self.judges = self._pool("", spec.verifiers)
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
         self.executor = RemoteExecutor(self._pool_of, self.judges)
-        self.scheduler: Scheduler[LiveRun] = Scheduler(time.time, seal, self.executor)
+        self.scheduler: Scheduler[LiveRun] = Scheduler(time.time, cipher, self.executor)
         self.executor.on_answer = self.scheduler.feed
-        logs = RunLogs(self.store, seal)
+        logs = RunLogs(self.store, cipher)
         self.appends = AppendQueue(self.scheduler, logs, spec.limits.batch_runs_max, self._spawn)
-        self.pending_runs = PendingRuns(self.scheduler, self.programs, logs, self.subscriptions, self.owner.id, spec.runs_max, self.timings)
+        self.pending_runs = PendingRuns(
+            self.scheduler, self.pipelines, logs, self.subscriptions, self.owner.id, spec.runs_max, self.timings
+        )
         self.admissions = Admissions(self.pending_runs)
         self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
         self.failover = Failover(
@@ -193,11 +195,11 @@ class CoordinatorActor(ControlledActor):
             spec.limits.lease_ttl_s, self.timings.others_poll_s,
         )  # fmt: skip
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}
-        self._connect_shard()
+        self._connect_scheduler()
         if self._work_loop is not None:  # a restarted actor resumes its runs before its first call
             self._spawn(self._ready())
 
-    def _connect_shard(self) -> None:
+    def _connect_scheduler(self) -> None:
         scheduler = self.scheduler
         notifications = Notifications(self.pending_runs, self.subscriptions)
         scheduler.on_append = self.appends.want
@@ -207,7 +209,7 @@ class CoordinatorActor(ControlledActor):
         scheduler.on_waiting = notifications.waiting
         scheduler.on_refused = self.pending_runs.refused
         scheduler.on_broken = self.pending_runs.broken
-        self.programs.on_loaded = self._host
+        self.pipelines.on_loaded = self._host
 
     # --- for clients -----------------------------------------------------------------------------------------------------------
 
@@ -215,10 +217,10 @@ class CoordinatorActor(ControlledActor):
         """Load a definition here and at one worker of each of its groups; `Loaded` with its identity, or what is wrong."""
         await self._ready()
         try:
-            program = await self.programs.load(definition)
-            loaded = await load_at_workers(program, lambda group: self._pool_of(group).peers, self._make_peer, self.timings)
+            hosted = await self.pipelines.load(definition)
+            loaded = await load_at_workers(hosted, lambda group: self._pool_of(group).peers, self._make_peer, self.timings)
             if not loaded.error:  # else no caller gets its identity, and nothing was written
-                await self.programs.keep(program)
+                await self.pipelines.keep(hosted)
             return encode(loaded)
         except AgentRaftError as error:
             return encode(Loaded(b"", type(error).__name__, str(error)))
@@ -273,15 +275,15 @@ class CoordinatorActor(ControlledActor):
         """Begin a new life of runs that wait here, or pick them up. `definition` = identity of the pipeline that they resume with, b"" for
         their own; False: register it first."""
         await self._ready()
-        program = self.programs.use(definition)
-        if program is None and definition:
+        hosted = self.pipelines.use(definition)
+        if hosted is None and definition:
             return False
         for run_id in run_ids:
             live = self.scheduler.runs.get(run_id)
             if live is None:
-                self.pending_runs.pick_up([run_id], program=program)
+                self.pending_runs.recover([run_id], hosted=hosted)
             elif live.state.parked is not None:
-                self.pending_runs.restart(run_id, program)
+                self.pending_runs.restart(run_id, hosted)
         return True
 
     async def resume_all(self) -> int:
@@ -342,7 +344,7 @@ class CoordinatorActor(ControlledActor):
             for work in (self._tick(), self.inboxes.watch(), self.pending_runs.watch_foreign(), self.failover.watch_others()):
                 self._spawn(work)
             if is_restart:
-                self._spawn(self._take_up())
+                self._spawn(self._recover_own())
 
     async def _open(self) -> bool:
         """Whether a predecessor of this coordinator was found. Waits for a store that is unreachable or full; so does the caller."""
@@ -358,7 +360,7 @@ class CoordinatorActor(ControlledActor):
             else:
                 return is_restart
 
-    async def _take_up(self) -> None:
+    async def _recover_own(self) -> None:
         """Resume the runs of this coordinator's last incarnation."""
         while True:
             try:
@@ -384,7 +386,7 @@ class CoordinatorActor(ControlledActor):
         peers = [self._make_peer(name) for name in workers]
         credits_max = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
         return Pool(
-            self._client, peers, self.programs.definition, self._replied, self._lost, credits_max=credits_max,
+            self._client, peers, self.pipelines.definition, self._replied, self._lost, credits_max=credits_max,
             timings=self.timings, is_late=self.lease.is_late, good_for_s=self.settings.limits.lease_ttl_s / 2, confirm=self.lease.confirm,
         )  # fmt: skip
 
@@ -402,9 +404,9 @@ class CoordinatorActor(ControlledActor):
         self.executor.lost(requests)
         self.scheduler.advance()
 
-    def _host(self, program: LoadedProgram) -> None:
+    def _host(self, hosted: LoadedPipeline) -> None:
         """Give a program its breakers."""
-        policy = program.compiled.policy
+        policy = hosted.compiled.policy
         breakers = self._breakers.get(policy)
         if breakers is None:
             peer = self._make_peer(names.breaker(self.settings.deployment))
@@ -412,7 +414,7 @@ class CoordinatorActor(ControlledActor):
                 peer, policy, self.owner.id, self.scheduler.permitted, timings=self.timings.breakers
             )
             breakers.start()
-        program.breakers = breakers
+        hosted.breakers = breakers
 
     # --- time ------------------------------------------------------------------------------------------------------------------
 
@@ -425,7 +427,7 @@ class CoordinatorActor(ControlledActor):
                 self._leave(1)
                 return
             if self.lease.has_lapsed:
-                await self.lease.see_what_is_left(self.pending_runs.let_go)
+                await self.lease.check_ownership(self.pending_runs.drop_taken_over)
             is_late = self.lease.is_late()
             if is_late != was_late:
                 was_late = is_late
@@ -468,7 +470,7 @@ class CoordinatorActor(ControlledActor):
         return figures
 
 
-def _client_stem(settings: ShardSettings, index: int) -> str:
+def _client_stem(settings: CoordinatorSettings, index: int) -> str:
     """Prefix of the names under which workers know all incarnations of a coordinator."""
     return f"{settings.deployment}/{index}:"
 

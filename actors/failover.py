@@ -113,8 +113,8 @@ class Failover:
                     free.append((run_id, meta))
                 elif not self._is_of_this_cluster(owner):
                     self._other_owners[owner] = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
-            are_held = await asyncio.gather(*(self._pending_runs.waits_for_somebody(run_id, meta) for run_id, meta in free))
-            count += self._pending_runs.pick_up([run_id for (run_id, _), is_held in zip(free, are_held, strict=True) if not is_held])
+            are_held = await asyncio.gather(*(self._pending_runs.needs_resuming(run_id, meta) for run_id, meta in free))
+            count += self._pending_runs.recover([run_id for (run_id, _), is_held in zip(free, are_held, strict=True) if not is_held])
         return count
 
     async def resume_ended(self) -> None:
@@ -129,7 +129,7 @@ class Failover:
             for run_id, meta in zip(part, await self._store.metas(part), strict=True):
                 if isinstance(meta, RunMeta) and meta.status == "open":
                     del ended[run_id]
-                    if self._pending_runs.pick_up([run_id]):
+                    if self._pending_runs.recover([run_id]):
                         words = "run %s continues: the store has lost its end, or has admitted it without an answer"
                         _log.warning(words, run_id, extra={"run_id": run_id})
 

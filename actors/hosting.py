@@ -40,18 +40,18 @@ REQUESTS_MAX = 100_000  # without a reply, of one client; more are handed back
 class Request(Job):
     """A client's request in progress. `ask` is its message, `definition` what this process needs for it."""
 
-    __slots__ = ("ask", "definition", "outbox")
+    __slots__ = ("ask", "client_queue", "definition")
 
-    def __init__(self, outbox: ClientQueue[Request], ask: Any, definition: Any) -> None:
+    def __init__(self, client_queue: ClientQueue[Request], ask: Any, definition: Any) -> None:
         Job.__init__(self)
-        self.outbox = outbox
+        self.client_queue = client_queue
         self.ask = ask
         self.definition = definition
 
     def answered(self, answer: Reply) -> None:
         """See `Job`."""
-        self.outbox.open.pop(self.ask.ticket, None)
-        self.outbox.put(answer)
+        self.client_queue.open.pop(self.ask.ticket, None)
+        self.client_queue.put(answer)
 
 
 class LongPollActor(ControlledActor):
@@ -73,7 +73,7 @@ class LongPollActor(ControlledActor):
         observing: bytes | None = None,
     ) -> None:
         super().__init__(observing)
-        self._exchange: LongPollServer[Request] = LongPollServer(self._forget, hold_s=hold_s, client_ttl_s=client_ttl_s)
+        self._server: LongPollServer[Request] = LongPollServer(self._forget, hold_s=hold_s, client_ttl_s=client_ttl_s)
         self._jobs = TaskPool(self, slots)
         self._definitions: dict[bytes, CompiledPipeline] = {}
         self._counters: dict[bytes, PipelineCounter] = {}  # of the same definitions, where this process collects metrics
@@ -98,7 +98,7 @@ class LongPollActor(ControlledActor):
         counter = counter_of(compiled.plan)
         if counter is not None:
             self._counters[identity] = counter
-        in_use = {request.ask.definition for request in self._exchange.open}  # marked here, because it would cost more per request
+        in_use = {request.ask.definition for request in self._server.open}  # marked here, because it would cost more per request
         for known in in_use & self._definitions.keys():
             self._definitions[known] = self._definitions.pop(known)
         self._definitions.pop(identity, None)
@@ -115,46 +115,46 @@ class LongPollActor(ControlledActor):
         """Cancel the requests of coordinators whose names begin with `stem`, except `heir`: another one resumes their runs, and a step that
         is queued here must not start after another worker has committed it."""
         self.at_work()
-        self._exchange.disown(stem, heir)
+        self._server.disown(stem, heir)
 
     # --- the exchange --------------------------------------------------------------------------------------------------------
 
-    async def _exchanged(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
+    async def _poll(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
         """Take requests in, and return the replies that are ready, once there are any. Those of an old message are handed back."""
         self.at_work()
-        outbox = self._exchange.of(client)
-        is_old = outbox.is_old(session, sent_at, good_for_s)
+        client_queue = self._server.of(client)
+        is_old = client_queue.is_old(session, sent_at, good_for_s)
         accepts = self._accepts()
         for ask in asks:
-            if is_old or not (accepts or ask.ticket in outbox.open):
-                outbox.put(Returning(ask.ticket))
+            if is_old or not (accepts or ask.ticket in client_queue.open):
+                client_queue.put(Returning(ask.ticket))
             else:
-                self._admit(outbox, ask)
+                self._admit(client_queue, ask)
         self._jobs.go()
-        if session != outbox.session:  # at once: until the client knows it, its new messages look like old ones
-            return encode([SessionChanged(outbox.session), *outbox.ready()])
-        return encode(await self._exchange.take(outbox))
+        if session != client_queue.session:  # at once: until the client knows it, its new messages look like old ones
+            return encode([SessionChanged(client_queue.session), *client_queue.ready()])
+        return encode(await self._server.take(client_queue))
 
     def _accepts(self) -> bool:
         """Whether this process takes new requests."""
         return not self._draining
 
-    def _admit(self, outbox: ClientQueue[Request], ask: Any) -> None:
+    def _admit(self, client_queue: ClientQueue[Request], ask: Any) -> None:
         ticket = ask.ticket
-        if ticket in outbox.open:  # sent twice
+        if ticket in client_queue.open:  # sent twice
             return
-        if len(outbox.open) >= REQUESTS_MAX:
-            outbox.put(Returning(ticket))
+        if len(client_queue.open) >= REQUESTS_MAX:
+            client_queue.put(Returning(ticket))
             return
         definition = self._definition_of(ask)
         if definition is None:
-            outbox.put(DefinitionMissing(ticket))
+            client_queue.put(DefinitionMissing(ticket))
             return
-        request = Request(outbox, ask, definition)
-        if outbox.was_cancelled(ticket):
-            outbox.put(self._called_off(request))
+        request = Request(client_queue, ask, definition)
+        if client_queue.was_cancelled(ticket):
+            client_queue.put(self._called_off(request))
             return
-        outbox.open[ticket] = request
+        client_queue.open[ticket] = request
         self._jobs.add(request)
 
     def _definition_of(self, ask: Any) -> Any:
@@ -162,13 +162,13 @@ class LongPollActor(ControlledActor):
         return self._definitions.get(ask.definition)
 
     def _cancel(self, client: str, tickets: list[int]) -> None:
-        outbox = self._exchange.known(client)
-        if outbox is None:
+        client_queue = self._server.known(client)
+        if client_queue is None:
             return
         for ticket in tickets:
-            request = outbox.open.get(ticket)
+            request = client_queue.open.get(ticket)
             if request is None:
-                outbox.note_early(ticket)
+                client_queue.note_early(ticket)
             else:
                 self._end(request, self._called_off(request))
 
@@ -229,7 +229,7 @@ class LongPollActor(ControlledActor):
     def _figures(self) -> Figures:
         jobs = self._jobs
         return {
-            "clients": self._exchange.clients,
+            "clients": self._server.clients,
             "definitions": len(self._definitions),
             "done": jobs.done,
             "queued": jobs.queued,
@@ -241,8 +241,8 @@ class LongPollActor(ControlledActor):
     def _outputs(self, compiled: CompiledPipeline, run_id: str) -> LoggedOutputs:
         """The committed outputs of a run, read from its log where they did not travel along."""
         if self._runs is None:
-            seal = NoCipher() if self._encryption_key is None else EncryptingCipher(self._encryption_key)
-            self._runs = LoggedRuns(self._opened, seal)
+            cipher = NoCipher() if self._encryption_key is None else EncryptingCipher(self._encryption_key)
+            self._runs = LoggedRuns(self._opened, cipher)
         return LoggedOutputs(run_id, compiled.plan, compiled.output_types, self._runs)
 
     def _opened(self) -> RunStore:

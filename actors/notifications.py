@@ -40,7 +40,7 @@ class Notifications:
         if near or live.state.finished is None or live.state.finished.outcome != "succeeded":
             self._tell(live, near.get(last))
         else:  # the output has left memory: it is read like that of any run that has finished
-            self._pending_runs.pick_up([live.run_id], dict.fromkeys(live.clients, False))
+            self._pending_runs.recover([live.run_id], dict.fromkeys(live.clients, False))
 
     def waiting(self, live: LiveRun) -> None:
         """A run waits for something that may take long, or was released."""
@@ -50,7 +50,7 @@ class Notifications:
         elif needs_people(live.state.parked or (), live.machine.wake_at):
             self._pending_runs.rests(live)
         elif live.machine.wake_at is None:
-            delay = live.program.compiled.limits.verifier_park_retry_s
+            delay = live.hosted.compiled.limits.verifier_park_retry_s
             asyncio.get_running_loop().call_later(delay, self._ask_again, live)
 
     def _tell(self, live: LiveRun, output: bytes | None) -> None:

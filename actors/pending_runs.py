@@ -9,7 +9,7 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
-from agentraft_ray.actors.pipelines import LiveRun, LoadedProgram, Programs
+from agentraft_ray.actors.pipelines import LiveRun, LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.client_messages import SubmissionAccepted, SubscriptionStarted, failure_of, outcome_of
 from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
@@ -38,7 +38,7 @@ __all__ = ["ATTACHED", "OUTAGES", "PendingRun", "PendingRuns", "shut_down_error"
 
 _log = logging.getLogger("agentraft_ray")
 
-_PICKUPS_MAX = 64  # runs whose logs are read at a time
+_RECOVERIES_MAX = 64  # runs whose logs are read at a time
 _PAUSE_S = 0.05
 
 ATTACHED = "attached"
@@ -56,16 +56,16 @@ def shut_down_error() -> StoreUnavailable:
 class PendingRun:
     """A run that is to be recovered, and the clients that follow it (True: its events too).
 
-    `program` = the pipeline that it was started or submitted with, None if only its log is known.
+    `hosted` = the pipeline that it was started or submitted with, None if only its log is known.
     """
 
-    __slots__ = ("clients", "program", "rewound", "run_id")
+    __slots__ = ("clients", "hosted", "rewound", "run_id")
 
-    def __init__(self, run_id: str, clients: dict[str, bool], rewound: str = "", program: LoadedProgram | None = None) -> None:
+    def __init__(self, run_id: str, clients: dict[str, bool], rewound: str = "", hosted: LoadedPipeline | None = None) -> None:
         self.run_id = run_id
         self.clients = clients
         self.rewound = rewound
-        self.program = program
+        self.hosted = hosted
 
 
 class PendingRuns:
@@ -74,7 +74,7 @@ class PendingRuns:
     def __init__(
         self,
         scheduler: Scheduler[LiveRun],
-        programs: Programs,
+        pipelines: LoadedPipelines,
         logs: RunLogs,
         subscriptions: Subscriptions,
         owner: str,
@@ -82,7 +82,7 @@ class PendingRuns:
         timings: Timings | None = None,
     ) -> None:
         self.scheduler = scheduler
-        self.programs = programs
+        self.pipelines = pipelines
         self.logs = logs
         self.store: RunStore = logs.store
         self.subscriptions = subscriptions
@@ -98,7 +98,7 @@ class PendingRuns:
         self._resting: set[LiveRun] = set()  # runs that have waited for people, most of which still do
         self.admitting = 0  # new runs about which the store is being asked
         self.has_left = asyncio.Event()  # a run did: there may be room for another one
-        self._room = asyncio.Semaphore(_PICKUPS_MAX)
+        self._room = asyncio.Semaphore(_RECOVERIES_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
 
     @property
@@ -117,28 +117,28 @@ class PendingRuns:
         self._resting.add(live)
         self.has_left.set()
 
-    def attach(self, run_id: str, client: str, listening: bool = False, program: LoadedProgram | None = None) -> SubmissionAccepted:
+    def attach(self, run_id: str, client: str, listening: bool = False, hosted: LoadedPipeline | None = None) -> SubmissionAccepted:
         """Notify `client` from now on about a run; the run is recovered if it is not here."""
         live = self.scheduler.runs.get(run_id)
         if live is not None:
             self._attach_live(live, client, listening)
         else:
-            self.pick_up([run_id], {client: listening}, program=program)
+            self.recover([run_id], {client: listening}, hosted=hosted)
         return SubmissionAccepted(run_id)
 
     def _attach_live(self, live: LiveRun, client: str, listening: bool) -> None:
         live.clients[client] = listening or live.clients.get(client, False)
-        told_waiting = live.told_waiting
+        announced_waits = live.announced_waits
         if listening:
             # Earlier decisions were not announced, and may not be in the log yet. So the client is attached by a command: the log has
             # everything before it, and the machine announces everything after it.
             live.machine.listening = True
             live.machine.announce(ATTACHED, -1, 0, client)
             self.scheduler.take(live.run_id, ())
-        if told_waiting is not None and live.ready is None and not live.is_gone:
+        if announced_waits is not None and live.ready is None and not live.is_gone:
             self.subscriptions.put(client, outcome_of(live.state, None))
         else:
-            live.told_waiting = None  # if it still waits when the current append is stored, all clients are notified
+            live.announced_waits = None  # if it still waits when the current append is stored, all clients are notified
 
     def attached(self, live: LiveRun, client: str) -> None:
         """`client` gets the events of a run from here on; earlier ones are in the log."""
@@ -146,24 +146,24 @@ class PendingRuns:
             live.listeners.append(client)
         self.subscriptions.put(client, SubscriptionStarted(live.run_id, live.acknowledged.index))
 
-    def pick_up(
-        self, run_ids: Iterable[str], clients: dict[str, bool] | None = None, rewound: str = "", program: LoadedProgram | None = None
+    def recover(
+        self, run_ids: Iterable[str], clients: dict[str, bool] | None = None, rewound: str = "", hosted: LoadedPipeline | None = None
     ) -> int:
         """Recover runs from their logs, as soon as they have no other owner; how many of them were not here yet."""
         count = 0
         for run_id in run_ids:
             pending_run = self.pending.get(run_id)
             if pending_run is not None:
-                pending_run.program = pending_run.program or program
+                pending_run.hosted = pending_run.hosted or hosted
                 for client, listens in (clients or {}).items():
                     pending_run.clients[client] = listens or pending_run.clients.get(client, False)
             elif run_id not in self.scheduler.runs:
-                pending_run = self.pending[run_id] = PendingRun(run_id, dict(clients or {}), rewound, program)
+                pending_run = self.pending[run_id] = PendingRun(run_id, dict(clients or {}), rewound, hosted)
                 self.fetch(pending_run)
                 count += 1
         return count
 
-    async def waits_for_somebody(self, run_id: str, meta: RunMeta) -> bool:
+    async def needs_resuming(self, run_id: str, meta: RunMeta) -> bool:
         """Whether a run is parked until a person resumes it."""
         if meta.status != "parked":
             return False
@@ -173,14 +173,14 @@ class PendingRuns:
             return False
         return isinstance(record, RunParked) and needs_operator(record.waits)
 
-    def restart(self, run_id: str, program: LoadedProgram | None = None) -> None:
-        """Begin a new life of a run that this coordinator has: what it waits for may have come. `program`: the pipeline to resume with
+    def restart(self, run_id: str, hosted: LoadedPipeline | None = None) -> None:
+        """Begin a new life of a run that this coordinator has: what it waits for may have come. `hosted`: the pipeline to resume with
         instead."""
         live = self.scheduler.runs.get(run_id)
         if live is not None:
             self.scheduler.drop(live)
             self.recovery.remember(live)
-            self.pick_up([run_id], live.clients, program=program or live.program)
+            self.recover([run_id], live.clients, hosted=hosted or live.hosted)
 
     def refused(self, live: LiveRun, answer: Answer | StoreError) -> None:
         """The store refused an append of this run: it has another owner, or the store was unreachable. See what becomes of it."""
@@ -191,7 +191,7 @@ class PendingRuns:
             about = {"run_id": live.run_id}
             _log.info("run %s: the store answered %s; reading the log again", live.run_id, answer.kind.value, extra=about)
         self.recovery.remember(live)  # a store that was unreachable may come back with less than it had acknowledged
-        self.pick_up([live.run_id], live.clients, rewound, live.program)
+        self.recover([live.run_id], live.clients, rewound, live.hosted)
 
     def broken(self, live: LiveRun, error: Exception) -> None:
         """A run cannot be resumed. Its log stays unchanged, and resuming it tries again."""
@@ -201,21 +201,21 @@ class PendingRuns:
             error = AgentRaftError(f"run {run_id}: {type(error).__name__}: {error}", run_id=run_id)
         self._give_up(PendingRun(run_id, live.clients), error)
 
-    async def let_go(self, runs: Iterable[LiveRun] | None = None) -> int:
+    async def drop_taken_over(self, runs: Iterable[LiveRun] | None = None) -> int:
         """Drop those of `runs`, or of all, that have another owner by now, and follow them from afar; how many. Raises StoreError."""
         here, lost = list(self.scheduler.runs.values() if runs is None else runs), 0
         for live, meta in zip(here, await self.store.metas([live.run_id for live in here]), strict=True):
             if isinstance(meta, StoreError):
                 raise meta
-            if meta is None or meta.token == live.machine.token or await self._lives_elsewhere(live, meta) or live.is_gone:
+            if meta is None or meta.token == live.machine.token or await self._is_owned_elsewhere(live, meta) or live.is_gone:
                 continue
             self.scheduler.drop(live)
             self.recovery.remember(live)  # what looks like a new owner may be a store that lost the claim
-            self.pick_up([live.run_id], live.clients, program=live.program)
+            self.recover([live.run_id], live.clients, hosted=live.hosted)
             lost += 1
         return lost
 
-    async def _lives_elsewhere(self, live: LiveRun, meta: RunMeta) -> bool:
+    async def _is_owned_elsewhere(self, live: LiveRun, meta: RunMeta) -> bool:
         """Whether a run that waits here has another live owner, and need not be taken over; reports its end, too."""
         return live.state.parked is not None and meta.status != "finished" and await self.store.lease_alive(meta.token.owner)
 
@@ -237,15 +237,15 @@ class PendingRuns:
 
     def fetch(self, pending_run: PendingRun) -> None:
         """Claim a pending run, and read its log, when its turn comes."""
-        self.spawn(self._pick_up(pending_run))
+        self.spawn(self._recover(pending_run))
 
-    async def _pick_up(self, pending_run: PendingRun) -> None:
+    async def _recover(self, pending_run: PendingRun) -> None:
         async with self._room:
-            program = pending_run.program
+            hosted = pending_run.hosted
             try:
                 await self._restore(pending_run)
             except FingerprintMismatch as error:
-                if pending_run.program is not program:  # a client has brought it meanwhile
+                if pending_run.hosted is not hosted:  # a client has brought it meanwhile
                     self.fetch(pending_run)
                     return
                 self.stuck[pending_run.run_id] = str(error)
@@ -257,15 +257,15 @@ class PendingRuns:
             except AgentRaftError as error:
                 self._give_up(pending_run, error)
 
-    async def _program_for(self, pending_run: PendingRun, admitted: Plan) -> LoadedProgram:
+    async def _pipeline_for(self, pending_run: PendingRun, admitted: Plan) -> LoadedPipeline:
         """The pipeline that a run resumes with. Raises FingerprintMismatch if its pipeline is unknown here, or cannot read its outputs
         now."""
-        program = pending_run.program
-        if program is None or program.fingerprint != admitted.fingerprint:
-            program = await self.programs.find(admitted)
+        hosted = pending_run.hosted
+        if hosted is None or hosted.fingerprint != admitted.fingerprint:
+            hosted = await self.pipelines.find(admitted)
         if self.known.get(pending_run.run_id) is None:
-            await refuse_unreadable(self.logs, pending_run.run_id, program.compiled)
-        return program
+            await refuse_unreadable(self.logs, pending_run.run_id, hosted.compiled)
+        return hosted
 
     async def _restore(self, pending_run: PendingRun) -> None:
         run_id = pending_run.run_id
@@ -278,8 +278,8 @@ class PendingRuns:
                 self._give_up(pending_run, shut_down_error())
                 return
             admitted = await self.logs.admitted(run_id)
-            program = await self._program_for(pending_run, plan_of(admitted.plan))
-            trace = traced(program.plan, run_id, admitted.trace)
+            hosted = await self._pipeline_for(pending_run, plan_of(admitted.plan))
+            trace = traced(hosted.plan, run_id, admitted.trace)
             pending_run.rewound = pending_run.rewound or self.recovery.lost(run_id, meta)
             answer = await self.recovery.claim(run_id, meta, trace)
             if answer.kind is AnswerKind.APPENDED:
@@ -300,25 +300,25 @@ class PendingRuns:
             return
         pending_run.rewound = pending_run.rewound or lost
         if pending_run.rewound:
-            self._park_rewound(pending_run, program, state, trace)
+            self._park_rewound(pending_run, hosted, state, trace)
         else:
-            self.adopt(pending_run, program, state, trace, commands)
+            self.adopt(pending_run, hosted, state, trace, commands)
 
     def adopt(
-        self, pending_run: PendingRun, program: LoadedProgram, state: RunState, trace: RunTrace | None, commands: Iterable[Any] = ()
+        self, pending_run: PendingRun, hosted: LoadedPipeline, state: RunState, trace: RunTrace | None, commands: Iterable[Any] = ()
     ) -> None:
         """A run was claimed and recovered."""
         self.pending.pop(pending_run.run_id, None)
         self.stuck.pop(pending_run.run_id, None)
-        live = LiveRun(program, state, pending_run.clients, self.store, self.logs.seal, trace)
+        live = LiveRun(hosted, state, pending_run.clients, self.store, self.logs.cipher, trace)
         for client in live.listeners:
             self.attached(live, client)
         self.scheduler.adopt(live, commands)
 
-    def _park_rewound(self, pending_run: PendingRun, program: LoadedProgram, state: RunState, trace: RunTrace | None) -> None:
+    def _park_rewound(self, pending_run: PendingRun, hosted: LoadedPipeline, state: RunState, trace: RunTrace | None) -> None:
         """The log has lost acknowledged records: park the run, and record why."""
         self.pending.pop(pending_run.run_id, None)
-        live = LiveRun(program, state, pending_run.clients, self.store, self.logs.seal, trace)
+        live = LiveRun(hosted, state, pending_run.clients, self.store, self.logs.cipher, trace)
         for client in live.listeners:
             self.attached(live, client)
         self.known.forget(pending_run.run_id)
@@ -335,7 +335,7 @@ class PendingRuns:
                 message = f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id to run it again"
                 raise RunExpired(message, run_id=run_id, outcome=meta.outcome)
             state = await self.logs.fold(run_id)
-            outputs = RunOutputs(state, (None,), self.store, self.logs.seal, 0)
+            outputs = RunOutputs(state, (None,), self.store, self.logs.cipher, 0)
             last = state.plan.size - 1
             succeeded = state.finished is not None and state.finished.outcome == "succeeded"
             outcome = outcome_of(state, (await outputs.fetch((last,)))[last] if succeeded else None)

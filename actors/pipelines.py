@@ -20,14 +20,14 @@ from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnava
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.active_run import ActiveRun
-from agentraft_ray.runtime.compiled_pipeline import Program
+from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.differences import changed_between
 from agentraft_ray.telemetry.tracing import RunTrace
 
-__all__ = ["LiveRun", "LoadedProgram", "Programs", "forget_oldest", "load_at_workers"]
+__all__ = ["LiveRun", "LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]
 
 
-class LoadedProgram(Program):
+class LoadedPipeline(HostedPipeline):
     """A definition as this process hosts it, with the group of workers of each step of its block."""
 
     def __init__(self, definition: bytes) -> None:
@@ -43,57 +43,57 @@ class LiveRun(ActiveRun):
     """A run with its clients: they are notified when it ends or waits (True: of its events too). `listeners` now get events."""
 
     __slots__ = ("clients", "listeners")
-    program: LoadedProgram
+    hosted: LoadedPipeline
 
     def __init__(
         self,
-        program: LoadedProgram,
+        hosted: LoadedPipeline,
         state: RunState,
         clients: dict[str, bool],
         store: RunStore,
-        seal: Cipher,
+        cipher: Cipher,
         trace: RunTrace | None = None,
     ) -> None:
         self.clients = clients
         self.listeners = [client for client, listens in clients.items() if listens]
-        super().__init__(program, state, store, seal, trace, listening=bool(self.listeners))
+        super().__init__(hosted, state, store, cipher, trace, listening=bool(self.listeners))
 
 
 async def load_at_workers(
-    program: LoadedProgram, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
+    hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
 ) -> Loaded:
     """Have one worker of each of the program's groups load it; its identity, or what is wrong. Raises StoreUnavailable."""
-    for group in sorted(set(program.groups)):
-        loaded = await _load_at_one(group, program, workers_of, peer, timings)
+    for group in sorted(set(hosted.groups)):
+        loaded = await _load_at_one(group, hosted, workers_of, peer, timings)
         if loaded.error:
             return loaded
-    return Loaded(program.identity)
+    return Loaded(hosted.identity)
 
 
 async def _load_at_one(
-    group: str, program: LoadedProgram, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
+    group: str, hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
 ) -> Loaded:
     """What the first worker of a group that answers makes of a program; where all are being restarted, one is waited for."""
     deadline = time.monotonic() + timings.load_wait_s
     while True:
         workers = workers_of(group)
         if not workers:  # its steps wait until there are some
-            return Loaded(program.identity)
+            return Loaded(hosted.identity)
         try:
-            name, loaded = await _first_answer(program, [peer(name) for name in workers], timings.stall_s)
+            name, loaded = await _first_answer(hosted, [peer(name) for name in workers], timings.stall_s)
         except PeerLost as lost:
             if time.monotonic() >= deadline:
                 why = f"no worker of group {group!r} answers, so it is unknown whether they can load the pipeline: {lost}"
                 raise StoreUnavailable(why) from None
             await asyncio.sleep(timings.tick_s)
             continue
-        if not loaded.error and loaded.identity != program.identity:
+        if not loaded.error and loaded.identity != hosted.identity:
             why = f"worker {name} imports another pipeline under that name than this program has; its files differ"
             return Loaded(loaded.identity, "FingerprintMismatch", why)
         return loaded
 
 
-async def _first_answer(program: LoadedProgram, workers: Sequence[Peer], stall_s: float) -> tuple[str, Loaded]:
+async def _first_answer(hosted: LoadedPipeline, workers: Sequence[Peer], stall_s: float) -> tuple[str, Loaded]:
     """Who was the first to load a program, and what came of it. The next worker is asked as well when the last one has said nothing for
     `stall_s`: a step may block it. Raises PeerLost where all are gone."""
     asked: dict[asyncio.Task[bytes], str] = {}
@@ -102,7 +102,7 @@ async def _first_answer(program: LoadedProgram, workers: Sequence[Peer], stall_s
         while True:
             if left:
                 worker = left.pop(0)
-                asked[asyncio.ensure_future(worker.call("load", program.definition))] = worker.name
+                asked[asyncio.ensure_future(worker.call("load", hosted.definition))] = worker.name
             done, _ = await asyncio.wait(asked, timeout=stall_s if left else None, return_when=asyncio.FIRST_COMPLETED)
             for call in done:
                 name = asked.pop(call)
@@ -136,11 +136,11 @@ def forget_oldest(loaded: dict[bytes, T], count_max: int, bytes_max: int) -> lis
     return gone
 
 
-PROGRAMS_MAX = 1_000  # that are kept without a run
-PROGRAMS_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
+PIPELINES_MAX = 1_000  # that are kept without a run
+PIPELINES_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
 
 
-class Programs:
+class LoadedPipelines:
     """Identity -> program. A pipeline that travels by path is also stored, so that another process or cluster can resume its runs.
 
     A pipeline is kept while a run uses it, and while it is among the most recently used ones, within the limits above.
@@ -148,37 +148,37 @@ class Programs:
 
     def __init__(self, store: RunStore) -> None:
         self._store = store
-        self._known: WeakValueDictionary[bytes, LoadedProgram] = WeakValueDictionary()
-        self._recent: dict[bytes, LoadedProgram] = {}  # the one that was used last comes last
-        self.on_loaded: Callable[[LoadedProgram], None] = _nothing
+        self._known: WeakValueDictionary[bytes, LoadedPipeline] = WeakValueDictionary()
+        self._recent: dict[bytes, LoadedPipeline] = {}  # the one that was used last comes last
+        self.on_loaded: Callable[[LoadedPipeline], None] = _nothing
 
-    def use(self, identity: bytes) -> LoadedProgram | None:
+    def use(self, identity: bytes) -> LoadedPipeline | None:
         """A program that is loaded here, for a new run."""
         found = self._known.get(identity)
         return None if found is None else self._used(found)
 
-    def latest(self, fingerprint: bytes) -> LoadedProgram | None:
+    def latest(self, fingerprint: bytes) -> LoadedPipeline | None:
         """Of the programs with this fingerprint that are loaded here, the one that was used last."""
         known = chain(reversed(self._recent.values()), list(self._known.values()))
-        return next((program for program in known if program.fingerprint == fingerprint), None)
+        return next((hosted for hosted in known if hosted.fingerprint == fingerprint), None)
 
     def definition(self, identity: bytes) -> bytes | None:
         """The encoded definition of a program that is loaded here."""
         found = self._known.get(identity)
         return None if found is None else found.definition
 
-    async def load(self, definition: bytes) -> LoadedProgram:
+    async def load(self, definition: bytes) -> LoadedPipeline:
         """Load a definition, and keep nothing of it yet. Raises what loading it raises."""
-        program = await asyncio.to_thread(LoadedProgram, definition)
-        return self._known.get(program.identity, program)
+        hosted = await asyncio.to_thread(LoadedPipeline, definition)
+        return self._known.get(hosted.identity, hosted)
 
-    async def keep(self, program: LoadedProgram) -> None:
+    async def keep(self, hosted: LoadedPipeline) -> None:
         """Host a program from now on. Raises StoreError."""
-        if program.identity not in self._known and _decoded(program.definition).is_by_path:
-            await self._store.put_document(document_name(program.fingerprint), program.definition)
-        self._add(program)
+        if hosted.identity not in self._known and _decoded(hosted.definition).is_by_path:
+            await self._store.put_document(document_name(hosted.fingerprint), hosted.definition)
+        self._add(hosted)
 
-    async def find(self, admitted: Plan) -> LoadedProgram:
+    async def find(self, admitted: Plan) -> LoadedPipeline:
         """The program for a run of which only the log is known: the latest one with the plan it was `admitted` with, from the store if
         need be.
 
@@ -196,34 +196,34 @@ class Programs:
             )
         path = _decoded(definition).pipeline
         try:
-            program = await asyncio.to_thread(LoadedProgram, definition)
+            hosted = await asyncio.to_thread(LoadedPipeline, definition)
         except AgentRaftError:
             raise
         except Exception as error:
             raise FingerprintMismatch(f"its pipeline {path!r} cannot be loaded here: {type(error).__name__}: {error}") from error
-        if program.fingerprint != fingerprint:
-            changed = changed_between(admitted, program.plan)
+        if hosted.fingerprint != fingerprint:
+            changed = changed_between(admitted, hosted.plan)
             raise FingerprintMismatch(
                 f"{path!r} is another pipeline now than when the run was admitted: {changed}; restore it, or fork the run"
             )
-        return self._add(program)
+        return self._add(hosted)
 
-    def _add(self, program: LoadedProgram) -> LoadedProgram:
-        known = self._known.get(program.identity)
+    def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:
+        known = self._known.get(hosted.identity)
         if known is None:  # else two who needed it have loaded it at the same time
-            self.on_loaded(program)
-            known = self._known[program.identity] = program
+            self.on_loaded(hosted)
+            known = self._known[hosted.identity] = hosted
         return self._used(known)
 
-    def _used(self, program: LoadedProgram) -> LoadedProgram:
-        is_new = self._recent.pop(program.identity, None) is None
-        self._recent[program.identity] = program
+    def _used(self, hosted: LoadedPipeline) -> LoadedPipeline:
+        is_new = self._recent.pop(hosted.identity, None) is None
+        self._recent[hosted.identity] = hosted
         if is_new:
-            forget_oldest(self._recent, PROGRAMS_MAX, PROGRAMS_BYTES_MAX)
-        return program
+            forget_oldest(self._recent, PIPELINES_MAX, PIPELINES_BYTES_MAX)
+        return hosted
 
 
-def _nothing(program: LoadedProgram) -> None:
+def _nothing(hosted: LoadedPipeline) -> None:
     """The default hook: does nothing."""
 
 

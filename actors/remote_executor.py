@@ -45,9 +45,9 @@ class RemoteExecutor:
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """See `Executor`."""
-        program, trace = run.program, "" if run.trace is None else run.trace.dispatched(command)
-        request = StepRequest(self._ticket(run, command, 0), program.identity, run.run_id, command, *_inputs(run, command.step), trace)
-        self._pool_of(program.groups[command.step % program.plan.width]).send(request, alone=command.fresh_worker)
+        hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
+        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, *_inputs(run, command.step), trace)
+        self._pool_of(hosted.groups[command.step % hosted.plan.width]).send(request, alone=command.fresh_worker)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -92,7 +92,7 @@ class RemoteExecutor:
         if isinstance(command, RunStep):
             self.on_answer(run, WorkerLost(command.call), command.step)
             return
-        compiled = run.program.compiled
+        compiled = run.hosted.compiled
         if compiled.verifier_of(command.step).uses_model(compiled.pipeline.step_at(command.step).criticality):
             run.machine.late = run.machine.late + _UNKNOWN  # it may have asked its model
         if not run.machine.waits_for(command.call):  # cancelled meanwhile
@@ -105,7 +105,7 @@ class RemoteExecutor:
 
     def _ask(self, run: LiveRun, command: Verify, losses: int) -> None:
         ticket, trace = self._ticket(run, command, losses), "" if run.trace is None else run.trace.asked(command)
-        self._judges.send(VerdictRequest(ticket, run.program.identity, run.run_id, command, *_inputs(run, command.step), trace))
+        self._judges.send(VerdictRequest(ticket, run.hosted.identity, run.run_id, command, *_inputs(run, command.step), trace))
 
     def _ticket(self, run: LiveRun, command: RunStep | Verify, losses: int) -> int:
         ticket = self._last_ticket = self._last_ticket + 1
@@ -114,14 +114,14 @@ class RemoteExecutor:
         return ticket
 
     def _pool(self, run: LiveRun, command: RunStep | Verify) -> Requests:
-        program = run.program
-        return self._pool_of(program.groups[command.step % program.plan.width]) if isinstance(command, RunStep) else self._judges
+        hosted = run.hosted
+        return self._pool_of(hosted.groups[command.step % hosted.plan.width]) if isinstance(command, RunStep) else self._judges
 
 
 def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...]]:
     """The task and the outputs of a step's parents, as far as they travel with a request."""
     task, parents = run.state.task, []
-    for parent in run.program.plan.parents(step):
+    for parent in run.hosted.plan.parents(step):
         data = run.outputs.kept(parent)
         parents.append((parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None))
     return task if len(task.inputs) <= _TASK_BYTES_MAX else None, tuple(parents)

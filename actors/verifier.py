@@ -163,7 +163,7 @@ class VerifierActor(LongPollActor):
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
         """Accept a batch of `VerdictRequest`; returns the finished verdicts as soon as there are any, after `hold_s` at the latest."""
-        return await self._exchanged(client, decode(batch, list[VerdictRequest]), sent_at, good_for_s, session)
+        return await self._poll(client, decode(batch, list[VerdictRequest]), sent_at, good_for_s, session)
 
     # --- one verdict ---------------------------------------------------------------------------------------------------------
 

@@ -60,7 +60,7 @@ class VLLMVerifierActor(LongPollActor):
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
         """Accept a batch of `Score`; returns the finished scores as soon as there are any, after `hold_s` at the latest."""
-        return await self._exchanged(client, decode(batch, list[Score]), sent_at, good_for_s, session)
+        return await self._poll(client, decode(batch, list[Score]), sent_at, good_for_s, session)
 
     async def ready(self, wait_s: float) -> bytes:
         """An `EngineState`, as soon as the engine has started or cannot, at the latest after `wait_s`."""

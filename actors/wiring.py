@@ -13,5 +13,5 @@ __all__ = ["cluster_store"]
 def cluster_store(spec: StoreSpec, deployment: str, encryption_key: str) -> ClusterStore:
     """The store of a deployment: its server, and its store actor. Nothing is connected before the first call."""
     store = ClusterStore(spec, RayPeer(names.store(deployment)))
-    store.own_seal = EncryptingCipher(encryption_key) if encryption_key else None
+    store.own_cipher = EncryptingCipher(encryption_key) if encryption_key else None
     return store

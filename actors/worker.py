@@ -44,7 +44,7 @@ from agentraft_ray.telemetry import semantics
 __all__ = ["WorkerActor", "WorkerSettings"]
 
 
-class LentPlaces:
+class LentSlots:
     """Belongs to the worker's loop."""
 
     def __init__(self, jobs: TaskPool, threads: StepThreads) -> None:
@@ -58,7 +58,7 @@ class LentPlaces:
         has_thread = self._lent[request] = isinstance(running, RunningStep) and not running.is_async
         if has_thread:
             self._threads.lend_room()
-        request.outbox.put(StepWaits(request.ask.ticket, True))
+        request.client_queue.put(StepWaits(request.ask.ticket, True))
         self._jobs.leave_slot()
 
     def take_back(self, request: Request) -> None:
@@ -69,7 +69,7 @@ class LentPlaces:
             self._threads.take_room_back()
         self._jobs.take_slot()
         if not request.is_settled:
-            request.outbox.put(StepWaits(request.ask.ticket, False))
+            request.client_queue.put(StepWaits(request.ask.ticket, False))
 
 
 class CoordinatorRecorder:
@@ -172,13 +172,13 @@ class WorkerActor(LongPollActor):
         self._runner = StepRunner(self._threads, chosen.payload_bytes_max)
         self._ends_after_s = chosen.ends_after_s
         self._leave = leave
-        self._lent = LentPlaces(self._jobs, self._threads)
+        self._lent = LentSlots(self._jobs, self._threads)
         lenders.add(self)
         self._is_doomed = False  # a step has overrun its time, and may not have stopped
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
         """Accept a batch of `StepRequest`; returns the finished replies as soon as there are any, after `hold_s` at the latest."""
-        return await self._exchanged(client, decode(batch, _REQUESTS), sent_at, good_for_s, session)
+        return await self._poll(client, decode(batch, _REQUESTS), sent_at, good_for_s, session)
 
     # --- one step ------------------------------------------------------------------------------------------------------------
 
@@ -192,7 +192,7 @@ class WorkerActor(LongPollActor):
         if self._asking is None:
             outputs = self._outputs(request.definition, work.run_id)
         else:
-            outputs = AskedOutputs(work.run_id, request.definition, partial(self._ask, request.outbox.client))
+            outputs = AskedOutputs(work.run_id, request.definition, partial(self._ask, request.client_queue.client))
         near = dict(work.parents)
         if work.task is None or None in near.values():
             return self._run_with_fetched(request, outputs)
@@ -212,7 +212,7 @@ class WorkerActor(LongPollActor):
 
     def _recorder(self, request: Request) -> CoordinatorRecorder:
         work: StepRequest = request.ask
-        coordinator, children = partial(self._coordinator, request.outbox.client), partial(self._children, request)
+        coordinator, children = partial(self._coordinator, request.client_queue.client), partial(self._children, request)
         return CoordinatorRecorder(coordinator, work.run_id, work.command.call, children)
 
     def _children(self, request: Request) -> ChildRuns:
@@ -222,7 +222,7 @@ class WorkerActor(LongPollActor):
         if known is None:
             if not self._wrap:
                 raise InvalidPipeline("a step with isolate= cannot run other pipelines: do that in another step")
-            deployment = request.outbox.client.partition(":")[0].rpartition("/")[0]
+            deployment = request.client_queue.client.partition(":")[0].rpartition("/")[0]
             wrap = import_object(self._wrap)
             known = self._child_runs[compiled.identity] = ChildRuns(lambda pipeline: wrap(deployment, pipeline, compiled))
         return known
@@ -281,7 +281,7 @@ class WorkerActor(LongPollActor):
         self.on_work_loop(lambda: self._lend(step, waits))
 
     def _lend(self, step: object, waits: bool) -> None:
-        for request in self._exchange.open:
+        for request in self._server.open:
             if isinstance(request.running, RunningStep) and request.running.context is step:
                 (self._lent.lend if waits else self._lent.take_back)(request)
                 return

@@ -157,17 +157,17 @@ def wrap(
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
     compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
     _tell_missing(compiled.own_verifiers)
-    seal: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
+    cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
     store_limits = settings.limits if limits is not None or config is not None else _with_retention(settings.limits)
     run_store, mirror = _open_store(store if store is not None else given.store, durability, store_limits)
     owns_store = not isinstance(store if store is not None else given.store, RunStore)
-    return coordinator_of(compiled, run_store, seal, hook, mirror=mirror, owns_store=owns_store)
+    return coordinator_of(compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store)
 
 
 def coordinator_of(
     compiled: CompiledPipeline,
     store: RunStore,
-    seal: Cipher,
+    cipher: Cipher,
     on_event: EventHook | None = None,
     *,
     mirror: Mirror | None = None,
@@ -179,18 +179,18 @@ def coordinator_of(
     """
     _check_placement(compiled.pipeline)
     if isinstance(store, LoggedCheckpointStore):
-        store.own_seal = seal
+        store.own_cipher = cipher
     breakers = LocalBreakers(compiled.policy, compiled.plain)
 
     def child(pipeline: Pipeline) -> Coordinator:
         """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
-        return coordinator_of(compile_pipeline(pipeline, compiled.verifier, RunSettings(limits=compiled.limits)), store, seal, on_event)
+        return coordinator_of(compile_pipeline(pipeline, compiled.verifier, RunSettings(limits=compiled.limits)), store, cipher, on_event)
 
     def environment() -> Environment:
         guard_process(ProcessGuard())
-        logs, threads = RunLogs(store, seal), StepThreads(compiled.limits.step_threads_max)
+        logs, threads = RunLogs(store, cipher), StepThreads(compiled.limits.step_threads_max)
         owner = Owner(store, compiled.limits.lease_ttl_s)
-        return Environment(compiled, store, seal, logs, breakers, threads, owner, mirror, ChildRuns(child))
+        return Environment(compiled, store, cipher, logs, breakers, threads, owner, mirror, ChildRuns(child))
 
     return Coordinator(environment, on_event, owns_store=owns_store)
 

@@ -10,14 +10,14 @@ from typing import Any
 
 import uvloop
 
-from agentraft_ray.actors.coordinator import ShardSettings
+from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.remote_store import ClusterStore
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.client_messages import RunSubmission
 from agentraft_ray.actors.rpc.lines import Peer
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.cluster import ray_session
-from agentraft_ray.cluster.coordinator_client import CLOSED, CoordinatorClient, Follower, error_of
+from agentraft_ray.cluster.coordinator_client import CLOSED, CoordinatorClient, Subscriber, error_of
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.ledger.subscriptions import undecided
@@ -37,16 +37,18 @@ __all__ = ["ClusterClient"]
 class ClusterClient:
     """A deployment as the coordinators, runs and results of this program use it. All but `background` belongs to its event loop."""
 
-    def __init__(self, shard: ShardSettings) -> None:
+    def __init__(self, shard: CoordinatorSettings) -> None:
         self.name = shard.deployment
         self.shards = shard.shards
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # nor being closed
         self._shard = shard
         self._client = secrets.token_hex(8)
-        self._seal: Cipher = EncryptingCipher(shard.encryption_key) if shard.encryption_key else NoCipher()
+        self._cipher: Cipher = EncryptingCipher(shard.encryption_key) if shard.encryption_key else NoCipher()
         self._store = self._new_store()
-        self._links = [CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.shards)]
+        self._coordinator_clients = [
+            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.shards)
+        ]
 
     async def begin(
         self,
@@ -57,13 +59,13 @@ class ClusterClient:
         *,
         until_waiting: bool = False,
         budget: Budget | None = None,
-    ) -> Follower:
+    ) -> Subscriber:
         """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
-        follower = self.follower(compiled, run_id, task, sink, until_waiting=until_waiting, budget=budget)
-        await follower.accepted(self._link(run_id))
-        return follower
+        subscriber = self.subscriber(compiled, run_id, task, sink, until_waiting=until_waiting, budget=budget)
+        await subscriber.accepted(self._client_for(run_id))
+        return subscriber
 
-    def follower(
+    def subscriber(
         self,
         compiled: CompiledPipeline,
         run_id: str,
@@ -72,21 +74,21 @@ class ClusterClient:
         *,
         until_waiting: bool = False,
         budget: Budget | None = None,
-    ) -> Follower:
+    ) -> Subscriber:
         """A follower that has not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)
         submission = RunSubmission(run_id, compiled.identity, record, sink is not None, current_trace(), limits)
-        return Follower(compiled, self._store, self._seal, submission, sink, until_waiting=until_waiting)
+        return Subscriber(compiled, self._store, self._cipher, submission, sink, until_waiting=until_waiting)
 
-    def follow(self, follower: Follower) -> None:
+    def follow(self, subscriber: Subscriber) -> None:
         """Submit without waiting for the answer."""
-        self._link(follower.run_id).follow(follower.following)
+        self._client_for(subscriber.run_id).follow(subscriber.subscription)
 
-    def forget(self, follower: Follower) -> None:
+    def forget(self, subscriber: Subscriber) -> None:
         """Stop following a run; the run continues."""
-        self._link(follower.run_id).forget(follower.following)
+        self._client_for(subscriber.run_id).forget(subscriber.subscription)
 
     async def undecided(self, run_ids: Sequence[str]) -> set[str]:
         """The waiting runs among these that have no decision yet. Raises StoreError."""
@@ -94,55 +96,55 @@ class ClusterClient:
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
         """Submit a task and follow nothing; whether its run is a new one. Returns when it is stored."""
-        follower = await self.begin(compiled, run_id, task, None)
-        self.forget(follower)
-        return follower.following.accepted.result().created
+        subscriber = await self.begin(compiled, run_id, task, None)
+        self.forget(subscriber)
+        return subscriber.subscription.accepted.result().created
 
     async def wake(self, run_id: str) -> None:
         """Resume a run that waits, or has no owner."""
-        await self._link(run_id).call("resume", [run_id])
+        await self._client_for(run_id).call("resume", [run_id])
 
-    async def end(self, follower: Follower) -> RunResult:
+    async def end(self, subscriber: Subscriber) -> RunResult:
         """The result of a run that is followed."""
-        return await follower.result(self._link(follower.run_id))
+        return await subscriber.result(self._client_for(subscriber.run_id))
 
     async def go_on(self, compiled: CompiledPipeline, run_id: str, sink: EventSink | None) -> RunResult:
         """A new life of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
-        link = self._link(run_id)
-        while not await link.call("resume", [run_id], compiled.identity):
-            loaded = await link.register(compiled.identity, compiled.definition)
+        client = self._client_for(run_id)
+        while not await client.call("resume", [run_id], compiled.identity):
+            loaded = await client.register(compiled.identity, compiled.definition)
             if loaded.error:
                 raise error_of(loaded.error, loaded.message, {})
         return await self.end(await self.begin(compiled, run_id, None, sink, until_waiting=True))
 
     async def look(self, run_id: str) -> None:
         """Have commands that were put into a run's inbox taken now."""
-        await self._link(run_id).call("look", [run_id])
+        await self._client_for(run_id).call("look", [run_id])
 
     def failed(self, compiled: CompiledPipeline, run_id: str, error: AgentRaftError) -> RunResult:
         """The result of a run that the cluster could not accept: for now, if its store or a process is lost; else for good."""
         result = error_result(run_id, error, compiled.plan.size, time.perf_counter())
         return result if isinstance(error, StoreError) else replace(result, status="failed", waiting_for=())
 
-    def _link(self, run_id: str) -> CoordinatorClient:
-        return self._links[names.shard_of(run_id, self.shards)]
+    def _client_for(self, run_id: str) -> CoordinatorClient:
+        return self._coordinator_clients[names.shard_of(run_id, self.shards)]
 
     def new_store(self) -> ClusterStore:
         """A store object for another event loop; the caller opens and closes it there."""
         return self._new_store()
 
     @property
-    def seal(self) -> Cipher:
+    def cipher(self) -> Cipher:
         """What opens the logs of this deployment."""
-        return self._seal
+        return self._cipher
 
     def _new_store(self) -> ClusterStore:
         store = ClusterStore(self._shard.store, self._peer(names.store(self.name)))
-        store.own_seal = self._seal
+        store.own_cipher = self._cipher
         return store
 
     def _peer(self, name: str) -> Peer:
         return ray_session.peer(name)
 
     async def _call_all(self, method: str) -> list[Any]:
-        return [await link.call(method) for link in self._links]
+        return [await client.call(method) for client in self._coordinator_clients]

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterable, Callable, Iterable
 from types import TracebackType
 from typing import Any, Self
 
-from agentraft_ray.actors.coordinator import ShardSettings
+from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.definitions import definition_in, definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
@@ -19,7 +19,7 @@ from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.actor_factory import NameTaken
 from agentraft_ray.cluster.client import ClusterClient
 from agentraft_ray.cluster.coordinator import ClusterCoordinator, ClusterRun
-from agentraft_ray.cluster.deployment import Deployment, shard_settings
+from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
 from agentraft_ray.cluster.progress import Progress
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.cluster.settings import settings_of
@@ -50,7 +50,7 @@ class Cluster(ClusterClient):
     over the same store.
     """
 
-    def __init__(self, shard: ShardSettings, deployed: Deployment | None, *, owns_ray: bool) -> None:
+    def __init__(self, shard: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool) -> None:
         """For `launch` and `connect`. `deployed` = the actors that live and end with this object."""
         super().__init__(shard)
         self._deployed = deployed
@@ -82,7 +82,7 @@ class Cluster(ClusterClient):
             ):  # nothing is committed while the only one is lost with its node
                 two = chosen.model_copy(update={"verifiers": 2})
                 chosen = two if ray_session.has_room(two) else chosen
-            shard = shard_settings(chosen)
+            shard = coordinator_settings(chosen)
             ray_session.check_room(chosen, shard)
             deployed = Deployment(chosen, shard)
             cluster = cls(shard, deployed, owns_ray=owns_ray)
@@ -167,8 +167,8 @@ class Cluster(ClusterClient):
                 _launched.discard(self)
 
     async def _close(self) -> None:
-        for link in self._links:
-            await link.close()
+        for client in self._coordinator_clients:
+            await client.close()
         for twin in self._twins.values():
             await twin.close()
         if self._deployed is not None:
@@ -206,15 +206,15 @@ class Cluster(ClusterClient):
 
         def environment() -> Environment:
             """For what only reads logs or writes to inboxes; no step ever runs in it."""
-            store, seal = self._new_store(), self._seal
+            store, cipher = self._new_store(), self._cipher
             owner = Owner(store, compiled.limits.lease_ttl_s)
-            return Environment(compiled, store, seal, RunLogs(store, seal), LocalBreakers(compiled.policy, None), StepThreads(1), owner)
+            return Environment(compiled, store, cipher, RunLogs(store, cipher), LocalBreakers(compiled.policy, None), StepThreads(1), owner)
 
         return ClusterCoordinator(self, compiled, environment, on_event)
 
     async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
         """Log which steps wait for workers that the program that launched this deployment has yet to start."""
-        there: ShardSettings = decode(await self._links[0].call("describe"), ShardSettings)
+        there: CoordinatorSettings = decode(await self._coordinator_clients[0].call("describe"), CoordinatorSettings)
         for step in compiled.pipeline.block:
             if names.group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate) not in there.groups:
                 missing = ray_session.missing_resources(step)
@@ -246,8 +246,8 @@ class Cluster(ClusterClient):
         """Start a run; returns when it is stored. It continues when this program ends, unless the program launched the cluster."""
         coordinator = self._without_hook(pipeline, settings)
         run_id = run_id_of(task, run_id)
-        follower = self.background.run(self.begin(coordinator.compiled, run_id, task, None))
-        return ClusterRun(self, self.on_its_loop(coordinator), run_id, follower)
+        subscriber = self.background.run(self.begin(coordinator.compiled, run_id, task, None))
+        return ClusterRun(self, self.on_its_loop(coordinator), run_id, subscriber)
 
     def handle(self, run_id: str) -> ClusterRun:
         """The handle of a run that this or another program has submitted. Raises RunNotFound, and FingerprintMismatch for a pipeline
@@ -284,7 +284,7 @@ class Cluster(ClusterClient):
         return made
 
     async def _coordinator_of(self, run_id: str) -> ClusterCoordinator:
-        plan = await RunLogs(self._store, self._seal).admitted_plan(run_id)
+        plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)
         known = self._definitions.get(plan.fingerprint) or await definition_in(self._store, plan)
         if known is None:
             raise FingerprintMismatch(

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 from agentraft_ray.cluster.client import ClusterClient
-from agentraft_ray.cluster.coordinator_client import Follower
+from agentraft_ray.cluster.coordinator_client import Subscriber
 from agentraft_ray.errors import StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
@@ -33,7 +33,7 @@ class ClusterCoordinator(Coordinator):
         super().__init__(make_environment, on_event)
         self.cluster = cluster
         self.compiled = compiled
-        self._following: set[asyncio.Task[RunResult]] = set()
+        self._subscriptions: set[asyncio.Task[RunResult]] = set()
 
     @property
     def has_hook(self) -> bool:
@@ -62,11 +62,11 @@ class ClusterCoordinator(Coordinator):
         run_id = check_run_id(run_id_of(task, run_id))
         background = self.cluster.background
         sink = _sink(self._on_event)
-        follower = await background.wait(self.cluster.begin(self.compiled, run_id, task, _sink(_relay(sink)), budget=budget))
-        work = asyncio.get_running_loop().create_task(_flushed(background.wait(self.cluster.end(follower)), sink))
-        self._following.add(work)
+        subscriber = await background.wait(self.cluster.begin(self.compiled, run_id, task, _sink(_relay(sink)), budget=budget))
+        work = asyncio.get_running_loop().create_task(_flushed(background.wait(self.cluster.end(subscriber)), sink))
+        self._subscriptions.add(work)
         work.add_done_callback(self._ended)
-        return RunHandle(self, run_id, work, created=follower.following.accepted.result().created)
+        return RunHandle(self, run_id, work, created=subscriber.subscription.accepted.result().created)
 
     async def stream(self, task: Task, *, run_id: str | None = None) -> AsyncIterator[Event]:
         """Run `task` and yield its events as they happen, RUN_START first. The run continues when the loop is left early."""
@@ -108,17 +108,17 @@ class ClusterCoordinator(Coordinator):
 
     async def close(self) -> None:
         """Stop following. The runs continue on the cluster, until that is closed."""
-        following = list(self._following)
-        for work in following:
+        subscription = list(self._subscriptions)
+        for work in subscription:
             work.cancel()
-        await asyncio.gather(*following, return_exceptions=True)
+        await asyncio.gather(*subscription, return_exceptions=True)
         here = self._here()
         runs, here.runs = here.runs, None
         if runs is not None:
             await runs.environment.store.close()
 
     def _ended(self, work: asyncio.Task[RunResult]) -> None:
-        self._following.discard(work)
+        self._subscriptions.discard(work)
         if not work.cancelled():
             work.exception()  # raised to the caller that awaits its handle
 
@@ -136,8 +136,8 @@ class ClusterCoordinator(Coordinator):
         check_run_id(run_id)
         cluster = self.cluster
         try:
-            follower = await cluster.begin(self.compiled, run_id, task, _sink(hook), until_waiting=True)
-            return await cluster.end(follower)
+            subscriber = await cluster.begin(self.compiled, run_id, task, _sink(hook), until_waiting=True)
+            return await cluster.end(subscriber)
         except StoreError as error:
             return cluster.failed(self.compiled, run_id, error)
 
@@ -172,11 +172,11 @@ T = TypeVar("T")
 class ClusterRun:
     """A run by its id. Calls block; in a coroutine, `await handle` gives the result, and `wrap(...).submit` all the rest."""
 
-    def __init__(self, cluster: ClusterClient, coordinator: ClusterCoordinator, run_id: str, follower: Follower | None = None) -> None:
+    def __init__(self, cluster: ClusterClient, coordinator: ClusterCoordinator, run_id: str, subscriber: Subscriber | None = None) -> None:
         self.run_id = run_id
         self.coordinator = coordinator  # one of the cluster's loop: calls block, so they can be made with or without a loop of the caller
         self._cluster = cluster
-        self._follower = follower
+        self._subscriber = subscriber
 
     def __repr__(self) -> str:
         return f"ClusterRun({self.run_id!r})"
@@ -214,11 +214,11 @@ class ClusterRun:
             return await self._cluster.background.wait(self._result())
 
     async def _result(self) -> RunResult:
-        if self._follower is None or self._follower.is_lost:
-            self._follower = await self._cluster.begin(self.coordinator.compiled, self.run_id, None, None)
-        ended = self._follower.following.ended
+        if self._subscriber is None or self._subscriber.is_lost:
+            self._subscriber = await self._cluster.begin(self.coordinator.compiled, self.run_id, None, None)
+        ended = self._subscriber.subscription.ended
         await asyncio.wait([ended])  # a caller that is cancelled or times out must not end it for the next one
-        return self._follower.result_from(ended.result())
+        return self._subscriber.result_from(ended.result())
 
     def _call(self, call: Coroutine[Any, Any, T]) -> T:
         return self._cluster.background.run(call)

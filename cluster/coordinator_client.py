@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray.actors.rpc.client_messages import (
-    SHARD_FULL,
+    COORDINATOR_FULL,
     UNKNOWN_DEFINITION,
     EventNotification,
     Failed,
@@ -45,11 +45,11 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import RunResult, StepRun
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.logs import RunLogs
-from agentraft_ray.runtime.observers import EventSink, resumed, told_of
+from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.runtime.results import Commits, steps_of
 
-__all__ = ["CLOSED", "CoordinatorClient", "Follower", "Following", "error_of"]
+__all__ = ["CLOSED", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -60,10 +60,10 @@ CLOSED = "the cluster was closed in this program; continue with resume_all, or t
 
 
 @dataclass(eq=False)
-class Following:
+class Subscription:
     """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it is parked.
 
-    `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_told` and `on_attached` get the
+    `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_event` and `on_attached` get the
     notifications about its events. `session` = that of the coordinator that sends its notifications, "" for none yet. `is_unknown` = the
     coordinator has asked for the definition, also where the run exists. `is_attached` = the coordinator sends this program the events of
     the run: it will repeat any earlier notification of its end.
@@ -73,7 +73,7 @@ class Following:
     ended: asyncio.Future[Outcome]
     definition: bytes = b""
     on_waiting: Callable[[Outcome], None] | None = None
-    on_told: Callable[[EventNotification], None] | None = None
+    on_event: Callable[[EventNotification], None] | None = None
     on_attached: Callable[[SubscriptionStarted], None] | None = None
     accepted: asyncio.Future[SubmissionAccepted] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     session: str = ""
@@ -103,8 +103,8 @@ class CoordinatorClient:
         self._peer = peer
         self._pauses_s = pauses_s
         self._lost_s_max = lost_s_max
-        self._following: dict[str, list[Following]] = {}
-        self._queue: list[Following] = []
+        self._subscriptions: dict[str, list[Subscription]] = {}
+        self._queue: list[Subscription] = []
         self._registered: set[bytes] = set()
         self._session = ""
         self._seen = 0  # notifications of this session
@@ -115,32 +115,32 @@ class CoordinatorClient:
 
     # --- what a cluster does ---------------------------------------------------------------------------------------------------
 
-    def follow(self, following: Following) -> None:
+    def follow(self, subscription: Subscription) -> None:
         """Submit a task and follow its run, or follow one that exists. Fails at once where the link is closed."""
         if self._is_closed:
-            self._fail(following, StoreUnavailable(CLOSED))
+            self._fail(subscription, StoreUnavailable(CLOSED))
             return
-        others = self._following.setdefault(following.submission.run_id, [])
-        if following in others:
+        others = self._subscriptions.setdefault(subscription.submission.run_id, [])
+        if subscription in others:
             return
-        others.append(following)
-        self._send(following)
+        others.append(subscription)
+        self._send(subscription)
         if self._listener is None or self._listener.done():
             self._listener = asyncio.get_running_loop().create_task(self._listen())
 
-    def forget(self, following: Following) -> None:
+    def forget(self, subscription: Subscription) -> None:
         """This caller no longer waits for its run; the run continues."""
-        run_id = following.submission.run_id
-        left = [one for one in self._following.get(run_id, ()) if one is not following]
+        run_id = subscription.submission.run_id
+        left = [one for one in self._subscriptions.get(run_id, ()) if one is not subscription]
         if left:
-            self._following[run_id] = left
+            self._subscriptions[run_id] = left
         else:
-            self._following.pop(run_id, None)
+            self._subscriptions.pop(run_id, None)
 
     async def call(self, method: str, *args: Any) -> Any:
         """Call the coordinator; one that is being restarted is waited for. Only for calls that may be made twice. Raises
         StoreUnavailable."""
-        return await self._patiently(lambda: self._peer.call(method, *args))
+        return await self._with_retries(lambda: self._peer.call(method, *args))
 
     async def register(self, identity: bytes, definition: bytes) -> Loaded:
         """Have the coordinator and its workers load a definition, and mean the same by it."""
@@ -160,13 +160,13 @@ class CoordinatorClient:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for following in self._everyone():
-            self._fail(following, StoreUnavailable(CLOSED))
+        for subscription in self._everyone():
+            self._fail(subscription, StoreUnavailable(CLOSED))
 
     # --- going out -------------------------------------------------------------------------------------------------------------
 
-    def _send(self, *followings: Following) -> None:
-        self._queue += followings
+    def _send(self, *subscriptions: Subscription) -> None:
+        self._queue += subscriptions
         if self._flusher is None or self._flusher.done():
             self._flusher = asyncio.get_running_loop().create_task(self._flush())
 
@@ -179,13 +179,13 @@ class CoordinatorClient:
                 for one in batch:
                     self._fail(one, error)
 
-    def _is_followed(self, following: Following) -> bool:
-        return following in self._following.get(following.submission.run_id, ())
+    def _is_followed(self, subscription: Subscription) -> bool:
+        return subscription in self._subscriptions.get(subscription.submission.run_id, ())
 
-    def _everyone(self) -> list[Following]:
-        return [one for others in self._following.values() for one in others]
+    def _everyone(self) -> list[Subscription]:
+        return [one for others in self._subscriptions.values() for one in others]
 
-    async def _with_definitions(self, batch: Sequence[Following]) -> Sequence[Following]:
+    async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
         """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs that exist may do without it."""
         wanted = {one.submission.definition: one.definition for one in batch if one.submission.task is not None or one.is_unknown}
         for identity in wanted.keys() - self._registered:
@@ -199,18 +199,18 @@ class CoordinatorClient:
                         one.submission, one.is_unknown = replace(one.submission, definition=b""), False
         return batch
 
-    async def _submit(self, batch: Sequence[Following]) -> None:
+    async def _submit(self, batch: Sequence[Subscription]) -> None:
         if not batch:
             return
         data = encode([one.submission for one in batch])
         submitted: SubmissionReplies = decode(await self.call("submit", self._client, data), SubmissionReplies)
-        again: list[Following] = []
+        again: list[Subscription] = []
         for one, accepted in zip(batch, submitted.answers, strict=True):
             if accepted.error == UNKNOWN_DEFINITION:  # never registered, or in an earlier life of the coordinator
                 self._registered.discard(one.submission.definition)
                 one.is_unknown = True
                 again.append(one)
-            elif accepted.error == SHARD_FULL:
+            elif accepted.error == COORDINATOR_FULL:
                 again.append(one)
             elif accepted.error:
                 self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
@@ -223,9 +223,9 @@ class CoordinatorClient:
             self._queue += again
             await asyncio.sleep(self._pauses_s[0])
 
-    def _fail(self, following: Following, error: AgentRaftError) -> None:
-        self.forget(following)
-        for future in (following.accepted, following.ended):
+    def _fail(self, subscription: Subscription, error: AgentRaftError) -> None:
+        self.forget(subscription)
+        for future in (subscription.accepted, subscription.ended):
             if not future.done():
                 future.set_exception(type(error)(str(error), **error.fields))  # each caller raises its own
                 future.exception()  # raised where one of them is awaited
@@ -236,25 +236,25 @@ class CoordinatorClient:
         while True:
             try:
                 has_heard = False
-                while self._following or has_heard:  # one more poll after the last run: the next one often follows at once
-                    reply = await self._patiently(lambda: self._peer.call("collect", self._client, self._session, self._seen))
+                while self._subscriptions or has_heard:  # one more poll after the last run: the next one often follows at once
+                    reply = await self._with_retries(lambda: self._peer.call("collect", self._client, self._session, self._seen))
                     page: NotificationPage = decode(reply, NotificationPage)
-                    has_heard = bool(self._following and page.notifications)
+                    has_heard = bool(self._subscriptions and page.notifications)
                     self._hear(page)
             except AgentRaftError as error:
-                for following in self._everyone():
-                    self._fail(following, error)
+                for subscription in self._everyone():
+                    self._fail(subscription, error)
                 return
             with contextlib.suppress(AgentRaftError):  # the coordinator then forgets us at once, not after a while
                 await self._peer.call("collect", self._client, self._session, self._seen, False)
-            if not self._following:
+            if not self._subscriptions:
                 return
 
     def _hear(self, collected: NotificationPage) -> None:
         if collected.session != self._session:
             self._session, self._seen, self._is_split = collected.session, 0, True
-            for following in self._everyone():
-                following.is_attached = False
+            for subscription in self._everyone():
+                subscription.is_attached = False
         new = collected.notifications[max(0, self._seen - collected.start) :]
         self._seen = max(self._seen, collected.start + len(collected.notifications))
         if self._is_split:
@@ -274,37 +274,40 @@ class CoordinatorClient:
             self._send(*again)
 
     def _take(self, notification: Notification) -> None:
-        for following in [one for one in self._following.get(notification.run_id, ()) if one.hears(notification)]:
+        for subscription in [one for one in self._subscriptions.get(notification.run_id, ()) if one.hears(notification)]:
             match notification:
                 case EventNotification():
-                    if following.on_told is not None:
-                        following.on_told(notification)
+                    if subscription.on_event is not None:
+                        subscription.on_event(notification)
                 case SubscriptionStarted():
-                    following.is_attached = True
-                    if following.on_attached is not None:
-                        following.on_attached(notification)
+                    subscription.is_attached = True
+                    if subscription.on_attached is not None:
+                        subscription.on_attached(notification)
                 case Failed():
-                    self._failed(following, notification)
+                    self._failed(subscription, notification)
                 case Outcome(status="waiting"):
-                    if following.on_waiting is not None:
-                        following.on_waiting(notification)
+                    if subscription.on_waiting is not None:
+                        subscription.on_waiting(notification)
                 case Outcome():
-                    self.forget(following)
-                    for future, value in ((following.accepted, SubmissionAccepted(notification.run_id)), (following.ended, notification)):
+                    self.forget(subscription)
+                    for future, value in (
+                        (subscription.accepted, SubmissionAccepted(notification.run_id)),
+                        (subscription.ended, notification),
+                    ):
                         if not future.done():
                             future.set_result(value)  # type: ignore[arg-type]
 
-    def _failed(self, following: Following, notification: Failed) -> None:
+    def _failed(self, subscription: Subscription, notification: Failed) -> None:
         """A coordinator cannot continue a run. A task whose run the store has lost, as after a failover, is submitted again."""
-        if notification.error == "RunNotFound" and following.submission.task is not None:
+        if notification.error == "RunNotFound" and subscription.submission.task is not None:
             run_id = notification.run_id
             _log.warning("run %s: the store has lost it; it is submitted again", run_id, extra={"run_id": run_id})
-            following.session = ""
-            self._send(following)
+            subscription.session = ""
+            self._send(subscription)
         else:
-            self._fail(following, error_of(notification.error, notification.message, dict(notification.fields)))
+            self._fail(subscription, error_of(notification.error, notification.message, dict(notification.fields)))
 
-    async def _patiently(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    async def _with_retries(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         pauses: Iterator[float] = iter(self._pauses_s)
         lost_since: float | None = None
         loop = asyncio.get_running_loop()
@@ -334,14 +337,14 @@ _NOTHING = (-1, -1)  # the place before every event
 _FIRST_CLAIM = 2  # records in a log whose last one is its first claim
 
 
-class Follower:
+class Subscriber:
     """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here."""
 
     def __init__(
         self,
         compiled: CompiledPipeline,
         store: RunStore,
-        seal: Cipher,
+        cipher: Cipher,
         submission: RunSubmission,
         sink: EventSink | None,
         *,
@@ -350,7 +353,7 @@ class Follower:
         self._compiled = compiled
         self._plan = compiled.plan  # a run that is over may have had another one
         self._store = store
-        self._seal = seal
+        self._cipher = cipher
         self._sink = sink
         self.run_id = submission.run_id
         self._started = time.perf_counter()
@@ -359,41 +362,41 @@ class Follower:
         self._last = _NOTHING  # (position, n) of the last event that derives from the log
         loop = asyncio.get_running_loop()
         self._parked: asyncio.Future[Outcome] = loop.create_future()
-        self.following = Following(submission, loop.create_future(), compiled.definition)
+        self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
         if until_waiting:
-            self.following.on_waiting = self._waits
+            self.subscription.on_waiting = self._waits
         if sink is not None:
             self._told: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
-            self.following.on_told = self._told.put_nowait
-            self.following.on_attached = self._told.put_nowait
+            self.subscription.on_event = self._told.put_nowait
+            self.subscription.on_attached = self._told.put_nowait
 
     @property
     def is_lost(self) -> bool:
         """Whether it will never get the end of the run; another one may."""
-        ended = self.following.ended
+        ended = self.subscription.ended
         return ended.done() and ended.exception() is not None
 
-    async def accepted(self, link: CoordinatorClient) -> SubmissionAccepted:
+    async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
         """Submit; returns when the run is stored. Raises what refused it."""
-        link.follow(self.following)
+        client.follow(self.subscription)
         try:
-            return await self.following.accepted
+            return await self.subscription.accepted
         except asyncio.CancelledError:
-            link.forget(self.following)
+            client.forget(self.subscription)
             raise
 
-    async def result(self, link: CoordinatorClient) -> RunResult:
+    async def result(self, client: CoordinatorClient) -> RunResult:
         """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict, StoreUnavailable ..."""
         teller = asyncio.get_running_loop().create_task(self._tell()) if self._sink is not None else None
         try:
-            await asyncio.wait([self.following.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
             outcome = self._outcome()
             if teller is not None and self._sink is not None:
                 self._told.put_nowait(None)
                 await teller
                 await self._sink.flush()
         finally:
-            link.forget(self.following)
+            client.forget(self.subscription)
             if teller is not None:
                 teller.cancel()
         return self.result_from(outcome)
@@ -407,7 +410,7 @@ class Follower:
 
     def _outcome(self) -> Outcome:
         """How the run has ended or, if it is not resumed here, what it waits for."""
-        ended = self.following.ended
+        ended = self.subscription.ended
         if self._parked.done() and (not ended.done() or ended.exception() is not None):
             return self._parked.result()
         return ended.result()
@@ -423,13 +426,13 @@ class Follower:
         while True:
             batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
-                record = decode_record(self._seal.open(self.run_id, state.index, stored, state.head))
+                record = decode_record(self._cipher.decrypt(self.run_id, state.index, stored, state.head))
                 state.apply(record, stored)
                 commits.note(record)
             if len(batch) < _READ_RECORDS_MAX:
                 break
         outputs = RunOutputs(
-            state, types_in_log(state, self._compiled.output_types), self._store, self._seal, limits.cached_outputs_bytes_max
+            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher, limits.cached_outputs_bytes_max
         )
         return steps_of(state, outputs, commits)
 
@@ -459,7 +462,7 @@ class Follower:
         missed: list[Announce] = []
         begins, claim, resumed_from, started_at = self._last == _NOTHING, 0, "", 0.0
         try:
-            async for state, record in RunLogs(self._store, self._seal).replay(self.run_id):
+            async for state, record in RunLogs(self._store, self._cipher).replay(self.run_id):
                 if state.index > index:
                     break
                 self._plan = state.plan
@@ -467,7 +470,7 @@ class Follower:
                     claim, resumed_from, started_at = state.index - 1, resumed(state), state.admitted_at
                 elif type(record) is RunFinished:
                     claim = 0  # followers of a finished run get all of its events
-                missed += told_of(state, record)
+                missed += announcements_of(state, record)
         except AgentRaftError as error:
             about = {"run_id": self.run_id}
             _log.warning("run %s: its earlier events could not be read from its log: %s", self.run_id, error, extra=about)

@@ -19,7 +19,7 @@ from typing import Any, Protocol
 import msgspec
 
 from agentraft_ray.actors.breaker.messages import BreakerSettings
-from agentraft_ray.actors.coordinator import ShardSettings
+from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.observing import Observing, RayMeter
 from agentraft_ray.actors.remote_store import StoreSpec
 from agentraft_ray.actors.rpc import names, ray_calls
@@ -42,7 +42,7 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.telemetry.metrics import RESTARTS
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["Deployment", "EngineActors", "shard_settings", "wanted_in"]
+__all__ = ["Deployment", "EngineActors", "coordinator_settings", "wanted_in"]
 
 _EVERY_S = 1.0
 _ASK_S = 5.0  # an actor that has not answered for so long has not started
@@ -172,13 +172,13 @@ _WRAP = "agentraft_ray.cluster.child_runs:wrap_on"  # for workers, which import 
 _ISOLATED_ENDS_AFTER_S = 2.0
 
 
-def shard_settings(settings: ClusterSettings) -> ShardSettings:
+def coordinator_settings(settings: ClusterSettings) -> CoordinatorSettings:
     """What every coordinator of a deployment with these settings has in common."""
     limits = limits_of(settings)
     words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
     spec = StoreSpec.embedded(settings.directory, **words) if settings.store == "embedded" else StoreSpec.server(settings.store, **words)
     key = settings.encryption_key
-    return ShardSettings(
+    return CoordinatorSettings(
         settings.name,
         secrets.token_hex(4),
         0,
@@ -199,7 +199,7 @@ def _observing(settings: ClusterSettings, role: str, name: str) -> bytes:
 class Deployment:
     """Creates and supervises the actors of a deployment in this process, which owns them: they end with it."""
 
-    def __init__(self, settings: ClusterSettings, shard: ShardSettings) -> None:
+    def __init__(self, settings: ClusterSettings, shard: CoordinatorSettings) -> None:
         self._settings = settings
         self._shard = shard
         self._actor_factory = RayActorFactory()
@@ -401,8 +401,8 @@ class Deployment:
         if event.kind == "restarted" and self._meter is not None:
             self._meter.add(RESTARTS, 1, event.role)
             self._meter.report()
-        is_news = event.kind not in {"created", "started"} and not self._is_ending
-        _log.log(logging.WARNING if is_news else logging.INFO, "%s was %s: %s", event.name, event.kind, event.why)
+        is_unexpected = event.kind not in {"created", "started"} and not self._is_ending
+        _log.log(logging.WARNING if is_unexpected else logging.INFO, "%s was %s: %s", event.name, event.kind, event.why)
 
     async def _watch_places(self) -> None:
         """Name the actors that have waited for a node for too long. A verifier among them gets a place without a claim: nothing is

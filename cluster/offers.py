@@ -17,7 +17,7 @@ from agentraft_ray.runtime.differences import changed_between
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["PipelineReference", "budget_of", "keep", "offer", "offer_of_run"]
+__all__ = ["PipelineReference", "budget_of", "keep", "load_reference", "reference_of_run"]
 
 _BUDGET = ("attempts", "tokens", "usd", "seconds", "reserve_tokens", "reserve_usd")
 
@@ -37,7 +37,7 @@ class PipelineReference:
         return self.compiled.plan.fingerprint
 
 
-def offer(path: str, verifier: str = "", settings: RunSettings | None = None) -> PipelineReference:
+def load_reference(path: str, verifier: str = "", settings: RunSettings | None = None) -> PipelineReference:
     """Import a pipeline (and a verifier) by its path. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
     return _loaded(encode(definition_of(path, verifier or None, settings or RunSettings())))
 
@@ -49,13 +49,13 @@ async def keep(store: RunStore, known: PipelineReference) -> None:
         await store.put_document(name, known.definition)
 
 
-async def offer_of_run(store: RunStore, seal: Cipher, run_id: str, others: Iterable[PipelineReference] = ()) -> PipelineReference:
+async def reference_of_run(store: RunStore, cipher: Cipher, run_id: str, others: Iterable[PipelineReference] = ()) -> PipelineReference:
     """The pipeline that a run was admitted with, as the store knows it; else the one of `others` that it is. The pipeline of a script is
     not recorded.
 
     Raises RunNotFound, and FingerprintMismatch where the store does not know it, or it has changed.
     """
-    logs = RunLogs(store, seal)
+    logs = RunLogs(store, cipher)
     admitted = await logs.admitted_plan(run_id)
     data = await definition_in(store, admitted)
     if data is None:

@@ -19,7 +19,7 @@ from ray.autoscaler.v2.sdk import get_cluster_resource_state
 from ray.exceptions import RayError
 from ray.util.state.exception import RayStateApiException
 
-from agentraft_ray.actors.coordinator import ShardSettings
+from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import decode
@@ -132,7 +132,7 @@ def is_running(deployment: str) -> bool:
     return ray.is_initialized() and not ray_calls.is_dead(names.store(deployment))
 
 
-def describe(deployment: str) -> ShardSettings:
+def describe(deployment: str) -> CoordinatorSettings:
     """The settings of a deployment that runs. Raises InvalidConfig where it does not."""
     coordinator = names.coordinator(deployment, 0)
     deadline = time.monotonic() + _DESCRIBE_S
@@ -141,7 +141,7 @@ def describe(deployment: str) -> ShardSettings:
     try:
         handle = ray_calls.find(coordinator)
         answer = handle.describe.remote().future()  # ray.get would warn about blocking where a worker comes here, from a thread of its own
-        settings: ShardSettings = decode(answer.result(_DESCRIBE_S), ShardSettings)
+        settings: CoordinatorSettings = decode(answer.result(_DESCRIBE_S), CoordinatorSettings)
     except (PeerLost, RayError, TimeoutError) as error:
         known = ", ".join(sorted({name.partition("/")[0] for name in actor_names("")})) or "none"
         raise InvalidConfig(
@@ -166,7 +166,7 @@ def has_room(settings: ClusterSettings) -> bool:
     return _cpus_of(settings) <= free
 
 
-def check_room(settings: ClusterSettings, shard: ShardSettings) -> None:
+def check_room(settings: ClusterSettings, shard: CoordinatorSettings) -> None:
     """Raise InvalidConfig in plain words where a deployment cannot run here: a name that is taken, too few CPUs, a store out of reach."""
     taken = actor_names(settings.name)
     if taken:

@@ -12,7 +12,7 @@ from typing import Any
 
 from agentraft_ray.actors.rpc.client_messages import Outcome
 from agentraft_ray.cluster.client import ClusterClient
-from agentraft_ray.cluster.coordinator_client import CLOSED, Follower
+from agentraft_ray.cluster.coordinator_client import CLOSED, Subscriber
 from agentraft_ray.cluster.progress import Progress, ProgressLine, Tally
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
@@ -56,7 +56,7 @@ class Results:
         self._under_way = 0
         self._ended: queue.SimpleQueue[RunResult] = queue.SimpleQueue()
         self._wake: Callable[[], None] | None = None
-        self._aside: dict[Follower, Outcome] = {}  # runs that wait for people, and for what; changed on the cluster's loop alone
+        self._aside: dict[Subscriber, Outcome] = {}  # runs that wait for people, and for what; changed on the cluster's loop alone
         self._decided = 0  # of these, at the last check
         self._looking: concurrent.futures.Future[None] | None = None
         self._told_at = 0.0
@@ -148,44 +148,44 @@ class Results:
 
     def _follow(self, task: Task) -> None:
         try:
-            follower = self._cluster.follower(self._compiled, task.id, task)
+            subscriber = self._cluster.subscriber(self._compiled, task.id, task)
         except AgentRaftError as error:
             self._end(self._cluster.failed(self._compiled, str(task.id), error))
             return
-        follower.following.on_waiting = lambda outcome: self._put_aside(follower, outcome)
-        follower.following.ended.add_done_callback(lambda ended: self._take(follower, ended))
-        self._cluster.follow(follower)
+        subscriber.subscription.on_waiting = lambda outcome: self._put_aside(subscriber, outcome)
+        subscriber.subscription.ended.add_done_callback(lambda ended: self._take(subscriber, ended))
+        self._cluster.follow(subscriber)
 
-    def _put_aside(self, follower: Follower, outcome: Outcome) -> None:
+    def _put_aside(self, subscriber: Subscriber, outcome: Outcome) -> None:
         """A run waits: for people, or for something that passes by itself."""
         if needs_people(outcome.waits, outcome.resume_at):
-            self._aside[follower] = outcome
+            self._aside[subscriber] = outcome
         else:
-            self._aside.pop(follower, None)
+            self._aside.pop(subscriber, None)
         if self._wake is not None:
             self._wake()
 
-    def _take(self, follower: Follower, ended: asyncio.Future[Outcome]) -> None:
-        aside = self._aside.pop(follower, None)
+    def _take(self, subscriber: Subscriber, ended: asyncio.Future[Outcome]) -> None:
+        aside = self._aside.pop(subscriber, None)
         try:
             is_lost = aside is not None and isinstance(ended.exception(), StoreError)  # it waits as well as before
-            result = follower.result_from(aside if aside is not None and is_lost else ended.result())
+            result = subscriber.result_from(aside if aside is not None and is_lost else ended.result())
         except AgentRaftError as error:  # of the run, or of an output that does not fit its type any more
-            result = self._cluster.failed(self._compiled, follower.run_id, error)
+            result = self._cluster.failed(self._compiled, subscriber.run_id, error)
         self._end(result)
 
     async def _give_back(self) -> None:
         """Make results of the runs that still wait for people. Those that were decided continue, and are checked again."""
         aside = dict(self._aside)
         try:
-            waiting = await self._cluster.undecided([follower.run_id for follower in aside])
+            waiting = await self._cluster.undecided([subscriber.run_id for subscriber in aside])
         except AgentRaftError:  # unknown; they waited at the last check
-            waiting = {follower.run_id for follower in aside}
-        for follower, outcome in aside.items():
-            if follower.run_id in waiting and self._aside.get(follower) is outcome:
-                del self._aside[follower]
-                self._cluster.forget(follower)
-                self._end(follower.result_from(outcome))
+            waiting = {subscriber.run_id for subscriber in aside}
+        for subscriber, outcome in aside.items():
+            if subscriber.run_id in waiting and self._aside.get(subscriber) is outcome:
+                del self._aside[subscriber]
+                self._cluster.forget(subscriber)
+                self._end(subscriber.result_from(outcome))
         self._decided = len(self._aside)
         if self._aside:
             await asyncio.sleep(_LOOK_S)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import signal
 import threading
 
-__all__ = ["until_told"]
+__all__ = ["wait_for_stop_signal"]
 
 
-def until_told() -> None:
+def wait_for_stop_signal() -> None:
     """Return at Ctrl-C or SIGTERM; restores the previous handlers. For the main thread."""
     told = threading.Event()
     before = {number: signal.signal(number, lambda *_: told.set()) for number in (signal.SIGINT, signal.SIGTERM)}

@@ -12,7 +12,7 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster.settings import ClusterSettings, Setting, explain, made
 from agentraft_ray.limits import Limits
 
-__all__ = ["LOOK_S", "explain_here", "limits_of", "seal_of", "settings_here", "store_of"]
+__all__ = ["LOOK_S", "cipher_of", "explain_here", "limits_of", "settings_here", "store_of"]
 
 
 LOOK_S = 3.0
@@ -47,11 +47,11 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
     words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
     is_embedded = settings.store == "embedded"
     store = open_store(StoreSpec.embedded(settings.directory, **words) if is_embedded else StoreSpec.server(settings.store, **words))
-    store.own_seal = seal_of(settings)
+    store.own_cipher = cipher_of(settings)
     return store
 
 
-def seal_of(settings: ClusterSettings) -> Cipher:
+def cipher_of(settings: ClusterSettings) -> Cipher:
     """What opens the logs of that store. Raises InvalidConfig for a key that is none."""
     key = settings.encryption_key
     return NoCipher() if key is None else EncryptingCipher(key.get_secret_value())

@@ -36,7 +36,7 @@ __all__ = ["BreakerActor", "standings_in"]
 
 
 class PolicyBreakers:
-    """All scopes of one policy. `version` increases with every change of a scope; `news_since` returns the changes after a version.
+    """All scopes of one policy. `version` increases with every change of a scope; `changes_since` returns the changes after a version.
 
     Versions mean something only within one life of the actor, so they are not in the snapshot.
     """
@@ -99,7 +99,7 @@ class PolicyBreakers:
         standing = self._breakers.standing(scope, now_s)
         return ScopeWord(scope, standing.generation, standing.state, max(0.0, standing.retry_at_s - now_s))
 
-    def news_since(self, version: int) -> list[str]:
+    def changes_since(self, version: int) -> list[str]:
         """The scopes that changed after `version`."""
         found = []
         for scope, changed_at in reversed(self._changed.items()):
@@ -174,7 +174,7 @@ class BreakerActor(ControlledActor):
         self._open_store = open_store
         self._clock = clock
         self._store: Documents | None = None
-        self._desks: OrderedDict[bytes, PolicyBreakers] = OrderedDict()  # by encoded policy, the one unused for longest first
+        self._by_policy: OrderedDict[bytes, PolicyBreakers] = OrderedDict()  # by encoded policy, the one unused for longest first
         self._after_generation = 0
         self._restored = open_store is None
         self._try_store_at = 0.0  # monotonic; no write before this after a store error, so that replies do not wait for it
@@ -192,44 +192,44 @@ class BreakerActor(ControlledActor):
         await self._restore()
         report: Report = decode(batch, Report)
         now_s = self._clock()
-        desk = self._desk(report.policy)
-        before = desk.version
-        if desk.hear(report, now_s):
+        breakers = self._breakers_of(report.policy)
+        before = breakers.version
+        if breakers.hear(report, now_s):
             self._counts["reports"] += 1
             self._counts["outcomes"] += sum(len(seen.outcomes) for seen in report.scopes)
             self._stale = self._stale or bool(report.scopes)
-        self._changes += desk.version != before
+        self._changes += breakers.version != before
         since = report.version if report.incarnation == self.incarnation else 0
         scopes = dict.fromkeys(seen.scope for seen in report.scopes)
         scopes |= dict.fromkeys(settled.permit.scope for settled in report.settled)
         scopes |= dict.fromkeys(one.scope for one in report.shut)
-        scopes |= dict.fromkeys((*report.watched, *desk.news_since(since)))
-        reply = self._word(desk, scopes, now_s)
+        scopes |= dict.fromkeys((*report.watched, *breakers.changes_since(since)))
+        reply = self._word(breakers, scopes, now_s)
         await self._write_changes()
-        if desk.version != before:
+        if breakers.version != before:
             self._tell()
         return reply
 
-    async def news(self, batch: bytes) -> bytes:
+    async def changes(self, batch: bytes) -> bytes:
         """Long poll (an encoded Listen): returns an encoded Reported as soon as something has changed."""
         self.at_work()
         await self._restore()
         listen: Listen = decode(batch, Listen)
-        desk = self._desk(listen.policy)
+        breakers = self._breakers_of(listen.policy)
         since = listen.version if listen.incarnation == self.incarnation else 0
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + self._settings.listen_s
-        while desk.version <= since and loop.time() < ends_at:
+        while breakers.version <= since and loop.time() < ends_at:
             try:
                 async with asyncio.timeout_at(ends_at):
                     await self._changed.wait()
             except TimeoutError:
                 break
-        return self._word(desk, desk.news_since(since), self._clock())
+        return self._word(breakers, breakers.changes_since(since), self._clock())
 
-    def _word(self, desk: PolicyBreakers, scopes: Iterable[str], now_s: float) -> bytes:
-        words = tuple(desk.word(scope, now_s) for scope in scopes)
-        return encode(Reported(self.incarnation, desk.version, desk.first_generation, words))
+    def _word(self, breakers: PolicyBreakers, scopes: Iterable[str], now_s: float) -> bytes:
+        words = tuple(breakers.word(scope, now_s) for scope in scopes)
+        return encode(Reported(self.incarnation, breakers.version, breakers.first_generation, words))
 
     def _tell(self) -> None:
         """Wake those who listen; what has changed is written by now."""
@@ -242,29 +242,29 @@ class BreakerActor(ControlledActor):
         await self._restore()
         asked: ProbeRequests = decode(batch, ProbeRequests)
         now_s = self._clock()
-        desk = self._desk(asked.policy)
-        before = desk.version
-        permits = [desk.ask(ask, now_s) for ask in asked.asks]
-        self._counts["probes"] += desk.version - before
-        self._changes += desk.version != before
-        answers = tuple((desk.word(ask.scope, now_s), permit) for ask, permit in zip(asked.asks, permits, strict=True))
-        reply = encode(ProbeAnswers(self.incarnation, desk.version, answers))
+        breakers = self._breakers_of(asked.policy)
+        before = breakers.version
+        permits = [breakers.ask(ask, now_s) for ask in asked.asks]
+        self._counts["probes"] += breakers.version - before
+        self._changes += breakers.version != before
+        answers = tuple((breakers.word(ask.scope, now_s), permit) for ask, permit in zip(asked.asks, permits, strict=True))
+        reply = encode(ProbeAnswers(self.incarnation, breakers.version, answers))
         await self._write_changes()
-        if desk.version != before:
+        if breakers.version != before:
             self._tell()
         return reply
 
-    def _desk(self, policy: bytes) -> PolicyBreakers:
-        found = self._desks.get(policy)
+    def _breakers_of(self, policy: bytes) -> PolicyBreakers:
+        found = self._by_policy.get(policy)
         if found is not None:
-            self._desks.move_to_end(policy)
+            self._by_policy.move_to_end(policy)
             return found
-        while len(self._desks) >= self._settings.policies_max:
-            quiet = (name for name, desk in self._desks.items() if not desk.open)
-            gone = self._desks.pop(next(quiet, next(iter(self._desks))))
+        while len(self._by_policy) >= self._settings.policies_max:
+            quiet = (name for name, breakers in self._by_policy.items() if not breakers.open)
+            gone = self._by_policy.pop(next(quiet, next(iter(self._by_policy))))
             self._after_generation = max(self._after_generation, gone.generations + 1)
         made = PolicyBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy), self._settings.clients_max, self._after_generation)
-        self._desks[policy] = made
+        self._by_policy[policy] = made
         return made
 
     # --- the memory in the store -------------------------------------------------------------------------------------------
@@ -292,12 +292,12 @@ class BreakerActor(ControlledActor):
         try:
             plain = _opened_document(data)
             self._after_generation = max(self._after_generation, plain["after_generation"])
-            for policy, desk in plain["desks"]:
-                self._desk(policy).restore(desk, self._clock())
+            for policy, breakers in plain["desks"]:
+                self._breakers_of(policy).restore(breakers, self._clock())
         except (InvalidConfig, zlib.error, msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError):
             _log.exception("the breakers start closed: the snapshot at %r cannot be read", self._settings.document)
             self._after_generation = max(self._after_generation, int(self._clock() * 1000))
-            self._desks.clear()
+            self._by_policy.clear()
 
     async def _write_changes(self) -> None:
         """Return when all that was changed so far is in the store, or the store has failed. Outcomes alone are written later."""
@@ -340,7 +340,7 @@ class BreakerActor(ControlledActor):
         """All memory, or where that is too long only what has opened: a trip is never lost, a window of outcomes may be."""
         data = b""
         for lean in (False, True):
-            desks = [(policy, desk.snapshot(lean=lean)) for policy, desk in self._desks.items()]
+            desks = [(policy, breakers.snapshot(lean=lean)) for policy, breakers in self._by_policy.items()]
             plain = {"version": _SNAPSHOT_VERSION, "after_generation": self._after_generation, "desks": desks}
             data = zlib.compress(encode(plain), level=1)  # ids of attempts that begin alike: a tenth is left of them
             if len(data) <= self._settings.document_bytes_max:
@@ -367,11 +367,11 @@ class BreakerActor(ControlledActor):
         self._writer = asyncio.get_running_loop().create_task(self._write(self._changes, even_unchanged=True))
 
     def _figures(self) -> Figures:
-        desks = list(self._desks.values())
+        desks = list(self._by_policy.values())
         return {
             **self._counts,
             "policies": len(desks),
-            "scopes_open": sum(not scope.startswith(SCOPE) for desk in desks for scope in desk.open),
+            "scopes_open": sum(not scope.startswith(SCOPE) for breakers in desks for scope in breakers.open),
             "restored": int(self._restored),
             "unwritten": self._changes - self._written if self._open_store is not None else 0,
         }
@@ -380,9 +380,9 @@ class BreakerActor(ControlledActor):
 def standings_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
     """The states in the stored snapshot; see `ScopedBreakers.standings`. Raises InvalidConfig for another version."""
     found: dict[str, tuple[ScopeStatus, int, int]] = {}
-    for policy, desk in _opened_document(document)["desks"]:
+    for policy, stored in _opened_document(document)["desks"]:
         breakers = ScopedBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy))
-        breakers.restore(desk["breakers"])
+        breakers.restore(stored["breakers"])
         found.update(breakers.standings(now_s))
     return found
 

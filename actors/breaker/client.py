@@ -30,7 +30,7 @@ from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBre
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 
-__all__ = ["ClusterBreakers", "LocalPermit", "ShardBreakers"]
+__all__ = ["ClusterBreakers", "CoordinatorBreakers", "LocalPermit"]
 
 
 class LocalPermit(msgspec.Struct, frozen=True, gc=False):
@@ -76,7 +76,7 @@ class Scope:
 _UNTOLD = 2**63  # the number of a report that is not made yet
 
 
-class ShardBreakers:
+class CoordinatorBreakers:
     """The breakers of one policy in one coordinator.
 
     `acquire` and `settle` are for the coordinator, the rest is for the transport: at most one report is in flight (`take_report`, then
@@ -181,7 +181,7 @@ class ShardBreakers:
         return min(*due, now_s + self.timings.poll_s) if due else None  # a clock that went back delays nothing
 
     @property
-    def has_news(self) -> bool:
+    def has_unreported(self) -> bool:
         """Whether anything is not reported yet."""
         return bool(self._dirty or self._settled or self._shut)
 
@@ -411,7 +411,7 @@ class ClusterBreakers:
         self._tasks: list[asyncio.Task[None]] = []
         self._is_reachable = True
         self.has_heard = asyncio.Event()  # from the actor, in this life
-        self.shard = ShardBreakers(policy, client, self._wake, timings)
+        self.shard = CoordinatorBreakers(policy, client, self._wake, timings)
         self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.shard.acquire
 
     def settle(self, permit: object, outcome: str) -> None:
@@ -440,7 +440,7 @@ class ClusterBreakers:
             async with asyncio.timeout(_FLUSH_S):
                 if self.shard.report_in_flight is not None:
                     await self._send_report(self.shard.report_in_flight)
-                while self.shard.has_news:
+                while self.shard.has_unreported:
                     await self._send_report(self.shard.take_report(self._clock()))
         except TimeoutError:
             _log.warning("the breaker actor did not answer; it misses the last outcomes of this shard")
@@ -474,7 +474,7 @@ class ClusterBreakers:
     async def _listen(self) -> None:
         tries = 0
         while True:
-            reply = await self._call("news", self.shard.listen())
+            reply = await self._call("changes", self.shard.listen())
             if reply is None:
                 await asyncio.sleep(_BACK_OFF_S[min(tries, len(_BACK_OFF_S) - 1)])
                 tries += 1

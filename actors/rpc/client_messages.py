@@ -18,7 +18,7 @@ from agentraft_ray.runtime.results import standing_of
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
-    "SHARD_FULL",
+    "COORDINATOR_FULL",
     "UNKNOWN_DEFINITION",
     "EventNotification",
     "Failed",
@@ -37,7 +37,7 @@ __all__ = [
 UNKNOWN_DEFINITION = "UnknownDefinition"
 """In `Accepted.error`: register the definition, then submit again."""
 
-SHARD_FULL = "ShardFull"
+COORDINATOR_FULL = "ShardFull"
 """In `Accepted.error`: nothing was done, submit again; other runs must end first."""
 
 

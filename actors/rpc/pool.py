@@ -216,7 +216,7 @@ class PoolPeer:
         self._is_watching = False
         self._cancelled: set[int] = set()
         self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
-        self._life = 0  # counts the times that the peer was lost; replies and failures of an earlier life mean nothing
+        self._generation = 0  # counts the times that the peer was lost; replies and failures of an earlier life mean nothing
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:
@@ -267,15 +267,15 @@ class PoolPeer:
         self._in_flight += 1
         self._on_their_way.append(requests)  # from here on: the answer that names a new incarnation may come before this exchange begins
         self._sent_at = time.monotonic()
-        self._spawn(self._exchange(requests, self._life))
+        self._spawn(self._exchange(requests, self._generation))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _exchange(self, requests: list[AnyRequest], life: int) -> None:
-        if life != self._life:  # the peer was lost before this could begin, and the requests with it
+    async def _exchange(self, requests: list[AnyRequest], generation: int) -> None:
+        if generation != self._generation:  # the peer was lost before this could begin, and the requests with it
             return
         sent_at = time.monotonic()  # before the check of the lease: if this process is suspended between the two, the message is an old one
         if requests and self.pool.is_quiet():
@@ -287,13 +287,13 @@ class PoolPeer:
         try:
             replies = await self._call(requests, sent_at)
         except AgentRaftError as error:
-            if life == self._life:
+            if generation == self._generation:
                 self._lost(error)
             return
         session = replies[0].session if replies and isinstance(replies[0], SessionChanged) else self._session
         if self._session not in {"", session}:
             await self.pool.confirm()
-        if life != self._life:
+        if generation != self._generation:
             return
         self._in_flight -= 1
         if session != self._session:
@@ -334,11 +334,11 @@ class PoolPeer:
             if left_s > 0:
                 await asyncio.sleep(left_s)
                 continue
-            life = self._life
+            generation = self._generation
             try:
                 await self._ping()
             except AgentRaftError as error:
-                if life == self._life:
+                if generation == self._generation:
                     self._lost(error)
             pinged_at = time.monotonic()
         self._is_watching = False
@@ -407,15 +407,15 @@ class PoolPeer:
 
     async def _load(self, definition: bytes, requests: list[AnyRequest]) -> None:
         """Have the peer load a definition, then send again what it could not do without it."""
-        life, data = self._life, self.pool.definitions(definition)
+        generation, data = self._generation, self.pool.definitions(definition)
         try:
             loaded = Loaded(b"", "InvalidConfig", "its definition is no longer known here") if data is None else None
             loaded = loaded or decode(await self.actor.call("load", data), Loaded)
         except AgentRaftError as error:
-            if life == self._life:
+            if generation == self._generation:
                 self._lost(error)
             return
-        if life != self._life:
+        if generation != self._generation:
             return
         again = [request for request in requests if request.ticket in self.open]
         if loaded.identity == definition:
@@ -441,7 +441,7 @@ class PoolPeer:
 
     def _lost(self, error: Exception) -> None:
         """The peer is gone: what was open there is lost; come back to it when it answers again."""
-        self._life += 1
+        self._generation += 1
         self._in_flight, self.is_up, self.is_exclusive = 0, False, False
         for task in self._unanswered:
             task.cancel()

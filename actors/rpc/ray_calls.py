@@ -59,13 +59,15 @@ class RayPeer:
     async def _line(self) -> Line:
         """The connection of the running event loop; a new one if there is none, or it is broken."""
         loop = asyncio.get_running_loop()
-        laid = self._lines.get(loop)
-        if laid is None or (laid.done() and (laid.cancelled() or laid.exception() is not None or laid.result().is_lost)):
+        connecting = self._lines.get(loop)
+        if connecting is None or (
+            connecting.done() and (connecting.cancelled() or connecting.exception() is not None or connecting.result().is_lost)
+        ):
             self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
-            laid = self._lines[loop] = loop.create_task(self._lay())
-        return laid.result() if laid.done() else await asyncio.shield(laid)
+            connecting = self._lines[loop] = loop.create_task(self._connect())
+        return connecting.result() if connecting.done() else await asyncio.shield(connecting)
 
-    async def _lay(self) -> Line:
+    async def _connect(self) -> Line:
         try:
             address: LineAddress = decode(await self._ask_ray("listen", False), LineAddress)
             if not address.is_here:

@@ -117,65 +117,65 @@ class LongPollServer(Generic[R]):
         self._forget = forget
         self._client_ttl_s = client_ttl_s
         self._clock = clock
-        self._outboxes: dict[str, ClientQueue[R]] = {}
+        self._queues: dict[str, ClientQueue[R]] = {}
         self._sweeping = False
 
     @property
     def clients(self) -> int:
         """How many clients are known."""
-        return len(self._outboxes)
+        return len(self._queues)
 
     @property
     def open(self) -> Iterator[R]:
         """The requests without a reply."""
-        return chain.from_iterable(outbox.open.values() for outbox in self._outboxes.values())
+        return chain.from_iterable(client_queue.open.values() for client_queue in self._queues.values())
 
     def of(self, client: str) -> ClientQueue[R]:
         """The outbox of a client that polls now. An exchange of it that waits already returns with what there is."""
-        outbox = self._outboxes.get(client)
-        if outbox is None:
-            outbox = self._outboxes[client] = ClientQueue(client)
+        client_queue = self._queues.get(client)
+        if client_queue is None:
+            client_queue = self._queues[client] = ClientQueue(client)
             self._sweep_later()
-        outbox.polled_at = self._clock()
-        outbox.release()
-        return outbox
+        client_queue.polled_at = self._clock()
+        client_queue.release()
+        return client_queue
 
     def known(self, client: str) -> ClientQueue[R] | None:
         """The outbox of a client, None if it is unknown or was forgotten."""
-        return self._outboxes.get(client)
+        return self._queues.get(client)
 
     def disown(self, stem: str, heir: str) -> None:
         """Forget the clients whose names begin with `stem`, except `heir`: others resume their runs."""
-        for outbox in [one for one in self._outboxes.values() if one.client.startswith(stem) and one.client != heir]:
-            self._drop(outbox)
+        for client_queue in [one for one in self._queues.values() if one.client.startswith(stem) and one.client != heir]:
+            self._drop(client_queue)
 
-    async def take(self, outbox: ClientQueue[R]) -> list[Reply | StepWaits]:
+    async def take(self, client_queue: ClientQueue[R]) -> list[Reply | StepWaits]:
         """The replies that are ready for a client, within `hold_s`."""
         try:
-            return await outbox.take(self.hold_s)
+            return await client_queue.take(self.hold_s)
         finally:
-            outbox.polled_at = self._clock()
+            client_queue.polled_at = self._clock()
 
     def sweep(self) -> None:
         """Forget the clients that are gone."""
         before = self._clock() - self._client_ttl_s
-        for outbox in [one for one in self._outboxes.values() if one.polled_at < before and not one.is_polled]:
-            self._drop(outbox)
+        for client_queue in [one for one in self._queues.values() if one.polled_at < before and not one.is_polled]:
+            self._drop(client_queue)
 
-    def _drop(self, outbox: ClientQueue[R]) -> None:
-        del self._outboxes[outbox.client]
-        left, outbox.open = outbox.open, {}
+    def _drop(self, client_queue: ClientQueue[R]) -> None:
+        del self._queues[client_queue.client]
+        left, client_queue.open = client_queue.open, {}
         self._forget(left.values())
 
     def _sweep_later(self) -> None:
         if not self._sweeping:
             self._sweeping = True
-            asyncio.get_running_loop().call_later(self._client_ttl_s / 4, self._sweep_and_go_on)
+            asyncio.get_running_loop().call_later(self._client_ttl_s / 4, self._sweep_and_repeat)
 
-    def _sweep_and_go_on(self) -> None:
+    def _sweep_and_repeat(self) -> None:
         self._sweeping = False
         self.sweep()
-        if self._outboxes:
+        if self._queues:
             self._sweep_later()
 
 

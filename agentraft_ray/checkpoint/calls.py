@@ -31,7 +31,7 @@ _RESERVED = 3  # connections that reads leave free: for the writer, the check of
 class LoopState:
     """What a store holds on one event loop."""
 
-    wire: ServerConnections
+    connections: ServerConnections
     writer: GroupCommit
     reads: asyncio.Semaphore
     leases: asyncio.Semaphore
@@ -75,10 +75,10 @@ class ServerCalls:
         if here is not None:
             return here
         timeout_s, most = self._address.timeout_s, self._address.max_connections
-        wire = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
+        connections = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
         wait_ms = int(min(2.0, timeout_s / 2) * 1000)
-        writer = GroupCommit(wire, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
-        here = LoopState(wire, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), _closing(wire))
+        writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
+        here = LoopState(connections, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), _closing(connections))
         with self._loops_lock:
             self._loops = {one: held for one, held in self._loops.items() if not one.is_closed()} | {loop: here}
         # An event loop closes its asynchronous generators when it ends: a store that was not closed then closes its sockets.
@@ -116,13 +116,13 @@ class ServerCalls:
     async def read(self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False) -> T:
         """Make a call that may be repeated. Bounded in number, so that there is always a connection for it."""
         here = await self.here()
-        patience = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         async with here.leases if lease else here.reads:
             while True:
                 try:
-                    return await _heeding_cancellation(call(here.wire.client))
+                    return await _heeding_cancellation(call(here.connections.client))
                 except (RedisError, OSError) as error:
-                    await here.wire.cure(await patience.bear(error, key), (TRANSITION, INDEX))
+                    await here.connections.repair(await retries.wait_out(error, key), (TRANSITION, INDEX))
 
     async def run_script(self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False) -> Any:
         """Run a script that may be repeated."""
@@ -147,15 +147,15 @@ class ServerCalls:
     async def ask_as_writer(self, key: str, command: bytes) -> Any:
         """Make a repeatable call over the connection that writes, which connects it and has its durability checked."""
         here = await self.here()
-        patience = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(here.wire.exchange(key, command))
+                reply = await _heeding_cancellation(here.connections.exchange(key, command))
                 if isinstance(reply, Exception):
                     raise reply
                 return reply
             except (RedisError, OSError) as error:
-                await here.wire.cure(await patience.bear(error, key))
+                await here.connections.repair(await retries.wait_out(error, key))
 
     def read_blocking(self, call: Callable[[Any], T], key: str) -> T:
         """Make a repeatable call without an event loop, on separate connections."""
@@ -164,13 +164,13 @@ class ServerCalls:
                 self._blocking = self._connect(blocking=True, max_connections=4)
             client = self._blocking
             self._readers += 1
-        patience = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         try:
             while True:
                 try:
                     return call(client)
                 except (RedisError, OSError) as error:
-                    patience.bear_blocking(error, key)
+                    retries.wait_out_blocking(error, key)
                     if self._address.server is not None:
                         self._address.server.ensure()
         finally:
@@ -224,8 +224,8 @@ async def _heeding_cancellation(work: Awaitable[T]) -> T:
         raise
 
 
-async def _closing(wire: ServerConnections) -> AsyncGenerator[None, None]:
+async def _closing(connections: ServerConnections) -> AsyncGenerator[None, None]:
     try:
         yield
     finally:
-        await wire.close()
+        await connections.close()

@@ -44,7 +44,7 @@ __all__ = [
     "as_lost",
     "is_foreign_type",
     "pack",
-    "remedy_for",
+    "repair_for",
     "store_error",
 ]
 
@@ -74,7 +74,7 @@ class Repair(Enum):
     FIND_SLOT = auto()
 
 
-def remedy_for(error: Exception) -> Repair:
+def repair_for(error: Exception) -> Repair:
     """What may repair `error`; NONE if only a person can."""
     text = str(error)
     if isinstance(error, (AuthenticationError, AuthorizationError)):
@@ -115,7 +115,7 @@ def store_error(error: Exception, url: str, waited_s: float, key: str = "") -> A
         return ForeignKey(f"key {key!r} holds a value of a type that is not ours; choose another prefix=", key=key)
     if _is_full(error):
         return StoreFull(f"the store at {url} has been out of memory for {waited_s:.1f} s; prune or give it more, then resume")
-    if remedy_for(error) is Repair.NONE:
+    if repair_for(error) is Repair.NONE:
         return StoreError(f"the store at {url} refused: {text}; check its permissions and settings")
     return StoreUnavailable(
         f"the store at {url} did not answer for {waited_s:.1f} s (last: {text}); when it is back, resume the run or submit it again",
@@ -133,26 +133,26 @@ class StoreRetries:
         self.deadline = self.since + wait_s
         self._pause_s = _FIRST_PAUSE_S
 
-    async def bear(self, error: Exception, key: str = "") -> Repair:
+    async def wait_out(self, error: Exception, key: str = "") -> Repair:
         """Wait a little because of `error`. Raises what the caller shall see if waiting cannot help or has lasted long enough."""
-        remedy = self._judge(error, key)
-        if remedy is not Repair.LOAD_SCRIPTS:
+        repair = self._judge(error, key)
+        if repair is not Repair.LOAD_SCRIPTS:
             await asyncio.sleep(self._next_pause_s())
-        return remedy
+        return repair
 
-    def bear_blocking(self, error: Exception, key: str = "") -> None:
+    def wait_out_blocking(self, error: Exception, key: str = "") -> None:
         """The same for a separate thread."""
         self._judge(error, key)
         time.sleep(self._next_pause_s())
 
     def _judge(self, error: Exception, key: str) -> Repair:
-        remedy, now = remedy_for(error), time.monotonic()
-        if remedy is Repair.NONE or now >= self.deadline:
+        repair, now = repair_for(error), time.monotonic()
+        if repair is Repair.NONE or now >= self.deadline:
             raise store_error(error, self.url, now - self.since, key) from error
         if max(self.since + _SILENCE_S, _told.get(self.url, 0.0)) <= now <= self.deadline - _SILENCE_S:
             _told[self.url] = self.deadline
             _log.warning("waiting for the store at %s, up to %.0f s more: %s", self.url, self.deadline - now, error)
-        return remedy
+        return repair
 
     def _next_pause_s(self) -> float:
         pause_s, self._pause_s = self._pause_s, min(_LONGEST_PAUSE_S, self._pause_s * 2)
@@ -269,15 +269,15 @@ class ServerConnections:
             pinned.barrier = await self._verify(self.client, node)
         return pinned.connection, pinned.barrier
 
-    async def cure(self, remedy: Repair, scripts: Sequence[str] = ()) -> None:
-        """Do what `remedy` names; a failed repair is no error, because the next attempt shows it."""
+    async def repair(self, repair: Repair, scripts: Sequence[str] = ()) -> None:
+        """Do what `repair` names; a failed repair is no error, because the next attempt shows it."""
         try:
-            if remedy is Repair.RECONNECT:
+            if repair is Repair.RECONNECT:
                 await self.drop()
                 await self._revive()
-            elif remedy is Repair.FIND_SLOT and self.is_cluster:
+            elif repair is Repair.FIND_SLOT and self.is_cluster:
                 await self.client.nodes_manager.initialize()
-            elif remedy is Repair.LOAD_SCRIPTS:
+            elif repair is Repair.LOAD_SCRIPTS:
                 for script in scripts:
                     await self.client.script_load(script)
         except (RedisError, RedisClusterException, OSError, RuntimeError):  # see `as_lost`

@@ -39,14 +39,14 @@ _RUN_KEYS_KEPT = 4096  # derived keys in memory, about 1 KB each
 class Cipher(Protocol):
     """Between the codec and the store. All calls are pure but for the nonce, and safe from any thread.
 
-    `open` and `open_blob` raise LogCorrupted for bytes that this cipher did not make for that run and place.
+    `decrypt` and `decrypt_blob` raise LogCorrupted for bytes that this cipher did not make for that run and place.
     """
 
-    def seal(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
+    def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
         """The bytes to store for the record at `index`; `head` = the head hash of the log before it."""
 
-    def open(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
-        """The record that `seal` was given. Who reads a log from its begin gives the `head` that this led to; None: a record alone."""
+    def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
+        """The record that `encrypt` was given. Who reads a log from its begin gives the `head` that this led to; None: a record alone."""
 
     def blob_name(self, digest: bytes) -> bytes:
         """The name under which to write the blob with this content digest."""
@@ -54,21 +54,21 @@ class Cipher(Protocol):
     def blob_names(self, digest: bytes) -> tuple[bytes, ...]:
         """All names under which it may be stored, the one to write under first; more than one after a change of keys."""
 
-    def seal_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+    def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
         """The bytes to store for a blob."""
 
-    def open_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """The blob that `seal_blob` was given."""
+    def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+        """The blob that `encrypt_blob` was given."""
 
 
 class NoCipher:
     """No encryption: bytes are stored as they are and blobs are named by their digest."""
 
-    def seal(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
+    def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
         """`data` itself."""
         return data
 
-    def open(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
+    def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
         """`data` itself. Raises LogCorrupted if it is encrypted."""
         if data[:1] in _MARKS:
             raise _corrupted(run_id, index, _KEYLESS)
@@ -82,11 +82,11 @@ class NoCipher:
         """The one name."""
         return (digest,)
 
-    def seal_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+    def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
         """`data` itself."""
         return data
 
-    def open_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+    def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
         """`data` itself. Raises LogCorrupted if it is encrypted."""
         if data[:1] == _MARKS[0]:
             raise _corrupted(run_id, None, _KEYLESS)
@@ -126,11 +126,11 @@ class EncryptingCipher:
     def __repr__(self) -> str:
         return f"EncryptingCipher({len(self._keys)} key(s))"
 
-    def seal(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
+    def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
         """`data` encrypted for the record at `index` of the run, after the records that led to `head`."""
         return self._encrypt(run_id, _record_place(run_id, index), data, head)
 
-    def open(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
+    def decrypt(self, run_id: str, index: int, data: bytes, head: bytes | None = None) -> bytes:
         """The record. Raises LogCorrupted for a wrong key, another run, index or history, or changed bytes."""
         if data[:1] == _MARKS[1] and head is not None and data[_HEADER_BYTES : _HEADER_BYTES + len(head)] != head:
             raise _corrupted(run_id, index, "does not follow the records before it: it belongs to another log, or one of them was changed")
@@ -144,12 +144,12 @@ class EncryptingCipher:
         """The names under all keys, the newest first."""
         return tuple(hmac.digest(key, digest, "sha256") for key in self._name_keys)
 
-    def seal_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+    def encrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
         """`data` encrypted for the blob `name` of the run."""
         return self._encrypt(run_id, _blob_place(run_id, name), data)
 
-    def open_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
-        """The blob. Raises LogCorrupted as `open` does."""
+    def decrypt_blob(self, run_id: str, name: bytes, data: bytes) -> bytes:
+        """The blob. Raises LogCorrupted as `decrypt` does."""
         return self._decrypt(run_id, None, _blob_place(run_id, name), data)
 
     def _encrypt(self, run_id: str, place: bytes, data: bytes, head: bytes = b"") -> bytes:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from redis.exceptions import RedisError
 
-from agentraft_ray.checkpoint.connections import Repair, Reply, ServerConnections, StoreRetries, pack, remedy_for, store_error
+from agentraft_ray.checkpoint.connections import Repair, Reply, ServerConnections, StoreRetries, pack, repair_for, store_error
 from agentraft_ray.checkpoint.scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Limits
@@ -110,42 +110,44 @@ class BatchPart(NamedTuple):
 class SlotBatch:
     """The shares of one batch that go to one slot, as the command that carries them; made once, so that a retry repeats it."""
 
-    __slots__ = ("anchor", "answered", "command", "mark", "shares", "size")
+    __slots__ = ("anchor", "answered", "command", "mark", "parts", "size")
 
-    def __init__(self, shares: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
-        keys = [key for write, positions in shares for position in positions for key in write.keys[position]]
-        items = [write.items[position] for write, positions in shares for position in positions]
+    def __init__(self, parts: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
+        keys = [key for write, positions in parts for position in positions for key in write.keys[position]]
+        items = [write.items[position] for write, positions in parts for position in positions]
         if has_index:
             keys += (names.open, names.finished)
         self.anchor = keys[0]
-        self.mark = names.barrier(shares[0].write.run_ids[shares[0].positions[0]])
-        self.shares = shares
+        self.mark = names.barrier(parts[0].write.run_ids[parts[0].positions[0]])
+        self.parts = parts
         self.size = len(items)
         self.answered = False
         self.command = pack("EVALSHA", sha1(TRANSITION), len(keys), *keys, *settings, len(items), b"".join(items), int(has_index))
 
     def is_over(self) -> bool:
         """No caller waits for it any more: it was answered, or all its callers have gone."""
-        return self.answered or all(share.write.future.done() for share in self.shares)
+        return self.answered or all(part.write.future.done() for part in self.parts)
 
     def settle(self, answers: Sequence[Reply]) -> None:
         """Return the answers of the script, one for each item."""
         at = 0
-        for write, positions in self.shares:
+        for write, positions in self.parts:
             write.settle(positions, answers[at : at + len(positions)])
             at += len(positions)
 
     def fail(self, error: AgentRaftError) -> None:
         """Answer every item with a separate error, because raising one changes it."""
-        for write, positions in self.shares:
+        for write, positions in self.parts:
             write.settle(positions, [copy(error) for _ in positions])
 
 
 class GroupCommit:
     """The one writer of a store on one event loop."""
 
-    def __init__(self, wire: ServerConnections, keys: Keys, limits: Limits, url: str, tally: CommitTally, wait_ms: int = 2_000) -> None:
-        self._wire = wire
+    def __init__(
+        self, connections: ServerConnections, keys: Keys, limits: Limits, url: str, tally: CommitTally, wait_ms: int = 2_000
+    ) -> None:
+        self._connections = connections
         self._keys = keys
         self._limits = limits
         self._url = url
@@ -226,12 +228,12 @@ class GroupCommit:
         except Exception as error:  # a mistake here or in the client: without an answer its callers would wait forever
             about = f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; the log shows whether it was written"
             failure = StoreUnavailable(about, url=self._url, waited_s=0.0)
-            for write in (*(share.write for share in batch), *self._queue):
+            for write in (*(part.write for part in batch), *self._queue):
                 write.fail(failure)
             raise
         finally:
             self._flusher = None
-            for write in (*(share.write for share in batch), *self._queue):
+            for write in (*(part.write for part in batch), *self._queue):
                 write.future.cancel()
             self._queue.clear()
 
@@ -251,79 +253,79 @@ class GroupCommit:
         return batch
 
     async def _commit(self, batch: list[BatchPart]) -> None:
-        patience = StoreRetries(self._url, self._limits.store_wait_s, batch[0].write.queued_at)
-        parcels = self._parcels(batch)
+        retries = StoreRetries(self._url, self._limits.store_wait_s, batch[0].write.queued_at)
+        slot_batches = self._slot_batches(batch)
         self._tally.batches += 1
         opens = [
             part
             for write, positions in batch
-            if write.op == Op.ADMIT and self._wire.is_cluster  # on one server the script lists them itself
+            if write.op == Op.ADMIT and self._connections.is_cluster  # on one server the script lists them itself
             for position in positions
             for part in ("open", write.run_ids[position])
         ]
         again = False
-        while parcels:
+        while slot_batches:
             try:
                 if opens:
                     await self._index(opens, self._wait_ms)
                     opens = []
-                await self._attempt(parcels, again)
+                await self._attempt(slot_batches, again)
             except (RedisError, OSError, AgentRaftError) as error:
                 try:
-                    await self._bear(patience, error)
+                    await self._wait_out(retries, error)
                 except AgentRaftError as final:
-                    for parcel in parcels:
-                        if not parcel.answered:
-                            parcel.fail(final)
+                    for slot_batch in slot_batches:
+                        if not slot_batch.answered:
+                            slot_batch.fail(final)
                     return
             again = True
-            parcels = [parcel for parcel in parcels if not parcel.is_over()]
+            slot_batches = [slot_batch for slot_batch in slot_batches if not slot_batch.is_over()]
 
-    async def _bear(self, patience: StoreRetries, error: Exception) -> None:
-        remedy = await patience.bear(error)
-        await self._wire.cure(remedy, (TRANSITION, INDEX))
+    async def _wait_out(self, retries: StoreRetries, error: Exception) -> None:
+        repair = await retries.wait_out(error)
+        await self._connections.repair(repair, (TRANSITION, INDEX))
 
-    def _parcels(self, batch: list[BatchPart]) -> list[SlotBatch]:
-        if not self._wire.is_cluster:
+    def _slot_batches(self, batch: list[BatchPart]) -> list[SlotBatch]:
+        if not self._connections.is_cluster:
             return [SlotBatch(batch, self._settings, self._keys, has_index=True)]
         by_slot: dict[int, dict[Write, list[int]]] = {}
         for write, positions in batch:
             for position in positions:
-                by_slot.setdefault(self._wire.slot(write.keys[position][0]), {}).setdefault(write, []).append(position)
-        return [SlotBatch([BatchPart(*item) for item in shares.items()], self._settings, self._keys) for shares in by_slot.values()]
+                by_slot.setdefault(self._connections.slot(write.keys[position][0]), {}).setdefault(write, []).append(position)
+        return [SlotBatch([BatchPart(*item) for item in parts.items()], self._settings, self._keys) for parts in by_slot.values()]
 
-    async def _attempt(self, parcels: Sequence[SlotBatch], again: bool) -> None:
+    async def _attempt(self, slot_batches: Sequence[SlotBatch], again: bool) -> None:
         """Send every batch once, but no more to a server that did not answer; raises a temporary error after the others were answered: a
         refusal first, because it can be repaired at once."""
         lost: dict[str, Exception] = {}
         passing: Exception | None = None
-        for parcel in parcels:
-            server = self._wire.server(parcel.anchor)
+        for slot_batch in slot_batches:
+            server = self._connections.server(slot_batch.anchor)
             if server in lost:
                 continue
             try:
-                reply = await self._exchange(parcel, again)
+                reply = await self._exchange(slot_batch, again)
             except (RedisError, OSError, AgentRaftError) as error:
                 lost[server] = error
                 continue
-            parcel.answered = not isinstance(reply, Exception) or remedy_for(reply) is Repair.NONE
+            slot_batch.answered = not isinstance(reply, Exception) or repair_for(reply) is Repair.NONE
             if not isinstance(reply, Exception):
-                parcel.settle(reply)
-            elif parcel.answered:
-                parcel.fail(store_error(reply, self._url, 0.0))
+                slot_batch.settle(reply)
+            elif slot_batch.answered:
+                slot_batch.fail(store_error(reply, self._url, 0.0))
             else:
                 passing = reply
         if passing is not None or lost:
             raise passing or next(iter(lost.values()))
 
-    async def _exchange(self, parcel: SlotBatch, again: bool) -> Reply:
+    async def _exchange(self, slot_batch: SlotBatch, again: bool) -> Reply:
         sent_at, tally = time.monotonic(), self._tally
         try:
-            return await self._wire.exchange(parcel.anchor, parcel.command, self._wait_ms, parcel.mark if again else "")
+            return await self._connections.exchange(slot_batch.anchor, slot_batch.command, self._wait_ms, slot_batch.mark if again else "")
         finally:
             tally.round_trips += 1
-            tally.items += 0 if again else parcel.size
-            tally.sent_bytes += len(parcel.command)
+            tally.items += 0 if again else slot_batch.size
+            tally.sent_bytes += len(slot_batch.command)
             tally.server_s += time.monotonic() - sent_at
 
     async def _send_moves(self) -> None:
@@ -337,14 +339,14 @@ class GroupCommit:
         try:
             await self._index(moves)
         except (RedisError, OSError, AgentRaftError) as error:
-            remedy = remedy_for(error)
-            await self._wire.cure(remedy, (TRANSITION, INDEX))
-            return remedy
+            repair = repair_for(error)
+            await self._connections.repair(repair, (TRANSITION, INDEX))
+            return repair
         return Repair.NONE
 
     async def _index(self, moves: Sequence[str], wait_ms: int = 0) -> None:
         grace = INDEX_GRACE_S * 1_000_000
         command = pack("EVALSHA", sha1(INDEX), 2, self._keys.open, self._keys.finished, grace, *moves)
-        reply = await self._wire.exchange(self._keys.open, command, wait_ms, self._keys.barrier("runs"))
+        reply = await self._connections.exchange(self._keys.open, command, wait_ms, self._keys.barrier("runs"))
         if isinstance(reply, Exception):
             raise reply

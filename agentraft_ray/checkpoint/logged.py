@@ -23,7 +23,7 @@ __all__ = ["LogView", "LoggedCheckpointStore"]
 
 LogView = Callable[[RunStore, str], Awaitable[list[Checkpoint]]]
 
-_SEALED = "sealed:"  # how the names of encrypted documents begin
+_ENCRYPTED = "sealed:"  # how the names of encrypted documents begin
 _CHECKPOINT = b"checkpoint"
 
 
@@ -33,7 +33,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
     log_view: ClassVar[LogView | None] = None
     """Reads the checkpoints of a log."""
 
-    own_seal: Cipher | None = None
+    own_cipher: Cipher | None = None
     """What opens the logs of this store, and encrypts what else is written with it."""
 
     async def save(self, checkpoint: Checkpoint) -> None:
@@ -46,13 +46,13 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
                 field="output",
             ) from None
         task_id = check_run_id(checkpoint.task_id)
-        await self._save_text(task_id, checkpoint.step_index, self._seal.seal_blob(task_id, _CHECKPOINT, text))
+        await self._save_text(task_id, checkpoint.step_index, self._cipher.encrypt_blob(task_id, _CHECKPOINT, text))
 
     async def history(self, task_id: str) -> list[Checkpoint]:
         """Checkpoints saved by hand, oldest first; if there are none, those of the task's log."""
         texts = await self._saved_texts(check_run_id(task_id))
         if texts:
-            plain = [text if text[:1] == b"{" else self._seal.open_blob(task_id, _CHECKPOINT, text) for text in texts]
+            plain = [text if text[:1] == b"{" else self._cipher.decrypt_blob(task_id, _CHECKPOINT, text) for text in texts]
             return [Checkpoint.from_dict(json.loads(text)) for text in plain]
         view = type(self).log_view
         return await view(self, task_id) if view else []
@@ -67,34 +67,34 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
 
     async def put_document(self, name: str, data: bytes) -> None:
         """See `RunStore.put_document`. With a key, its name says nothing either."""
-        seal = self._seal
-        if isinstance(seal, EncryptingCipher):
-            stored = _SEALED + seal.blob_name(digest(name.encode())).hex()
-            name, data = stored, seal.seal_blob("", stored.encode(), msgspec.msgpack.encode((name, data)))
+        cipher = self._cipher
+        if isinstance(cipher, EncryptingCipher):
+            stored = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
+            name, data = stored, cipher.encrypt_blob("", stored.encode(), msgspec.msgpack.encode((name, data)))
         await self._put_document(name, data)
 
     async def document(self, name: str) -> bytes | None:
         """See `RunStore.document`."""
-        seal = self._seal
-        if isinstance(seal, EncryptingCipher):
-            for one in seal.blob_names(digest(name.encode())):
-                stored = await self._document(_SEALED + one.hex())
+        cipher = self._cipher
+        if isinstance(cipher, EncryptingCipher):
+            for one in cipher.blob_names(digest(name.encode())):
+                stored = await self._document(_ENCRYPTED + one.hex())
                 if stored is not None:
-                    return self._opened(_SEALED + one.hex(), stored)[1]
+                    return self._opened(_ENCRYPTED + one.hex(), stored)[1]
         return await self._document(name)  # also of a release that did not encrypt them
 
     async def documents(self) -> dict[str, bytes]:
         """See `RunStore.documents`. Without the key, those that are encrypted are not there."""
         found = await self._documents()
-        sealed = {name: found.pop(name) for name in list(found) if name.startswith(_SEALED)}
-        return found | dict(self._opened(*one) for one in sealed.items() if isinstance(self._seal, EncryptingCipher))
+        sealed = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
+        return found | dict(self._opened(*one) for one in sealed.items() if isinstance(self._cipher, EncryptingCipher))
 
     @property
-    def _seal(self) -> Cipher:
-        return self.own_seal or NoCipher()
+    def _cipher(self) -> Cipher:
+        return self.own_cipher or NoCipher()
 
     def _opened(self, name: str, data: bytes) -> tuple[str, bytes]:
-        return msgspec.msgpack.decode(self._seal.open_blob("", name.encode(), data), type=tuple[str, bytes])
+        return msgspec.msgpack.decode(self._cipher.decrypt_blob("", name.encode(), data), type=tuple[str, bytes])
 
     @abstractmethod
     async def _put_document(self, name: str, data: bytes) -> None: ...

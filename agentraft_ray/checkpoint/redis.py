@@ -371,7 +371,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         made = [append_item(entry, entry.claim is not None and _claimed_from(entry) in living, self.keys) for entry in entries]
         items, keys = zip(*made, strict=True)
         replies = await here.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
-        if here.wire.is_cluster:  # elsewhere the script has moved them in the index
+        if here.connections.is_cluster:  # elsewhere the script has moved them in the index
             for entry, reply in zip(entries, replies, strict=True):
                 if reply == 1 and (entry.status == "finished" or entry.reopens):
                     here.writer.note("finish" if entry.status == "finished" else "reopen", entry.run_id)
@@ -414,7 +414,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         here = await self._calls.here()
         by_slot: dict[int, list[str]] = {}
         for run_id in dict.fromkeys(map(check_run_id, run_ids)):
-            by_slot.setdefault(here.wire.slot(self.keys.run(run_id).meta), []).append(run_id)
+            by_slot.setdefault(here.connections.slot(self.keys.run(run_id).meta), []).append(run_id)
         parts = [ids[start : start + _CHUNK] for ids in by_slot.values() for start in range(0, len(ids), _CHUNK)]
         found: dict[str, RunMeta | StoreError | None] = {}
         for part in await asyncio.gather(*map(self._metas, parts)):

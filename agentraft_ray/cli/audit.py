@@ -87,10 +87,10 @@ async def _audited(
     run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Path | None, place: ClusterSettings
 ) -> list[AuditReport]:
     if file is not None:
-        from agentraft_ray.cluster.stores import seal_of  # noqa: PLC0415
+        from agentraft_ray.cluster.stores import cipher_of  # noqa: PLC0415
         from agentraft_ray.ledger import audit_file  # noqa: PLC0415
 
-        return [await audit_file(file.read_text(), seal_of(place))]  # noqa: ASYNC240 - nothing else runs meanwhile
+        return [await audit_file(file.read_text(), cipher_of(place))]  # noqa: ASYNC240 - nothing else runs meanwhile
     async with ledger_of(place) as ledger:
         wanted = list(run_ids)
         if is_all:

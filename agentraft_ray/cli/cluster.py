@@ -18,7 +18,7 @@ import click
 
 from agentraft_ray.cli.options import json_option, store_options
 from agentraft_ray.cli.output import FAILED, OK, Printer, count
-from agentraft_ray.cluster.signals import until_told
+from agentraft_ray.cluster.signals import wait_for_stop_signal
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.private_files import open_private, private_folder
 
@@ -86,7 +86,7 @@ def up(
         else:
             printer.line(f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), Ctrl-C drains and ends it")
         sys.stdout.flush()
-        until_told()
+        wait_for_stop_signal()
 
 
 @cluster.command()

@@ -13,10 +13,10 @@ from types import TracebackType
 from typing import NamedTuple, Protocol, Self
 
 from agentraft_ray.api import coordinator_of
-from agentraft_ray.cluster.offers import PipelineReference, keep, offer, offer_of_run
+from agentraft_ray.cluster.offers import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster.progress import ProgressLine, Tally
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.cluster.stores import seal_of, store_of
+from agentraft_ray.cluster.stores import cipher_of, store_of
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
@@ -47,7 +47,7 @@ class LocalDriver:
 
     def __init__(self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None) -> None:
         self._store = store_of(place)
-        self._cipher = seal_of(place)
+        self._cipher = cipher_of(place)
         self._settings = settings
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
@@ -81,7 +81,7 @@ class LocalDriver:
         if pipeline:
             coordinator = await self.named(pipeline, verifier)
         else:
-            coordinator = self._coordinator(await offer_of_run(self._store, self._cipher, what, _served()))
+            coordinator = self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
         return await (coordinator.resume(what) if again is None else coordinator.retry(what, budget=again.budget, by=again.by))
 
     @property
@@ -101,7 +101,7 @@ class LocalDriver:
     async def named(self, pipeline: str, verifier: str) -> Coordinator:
         """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
         if self._named is None:
-            found = offer(pipeline, verifier, self._settings)
+            found = load_reference(pipeline, verifier, self._settings)
             self._named = self._coordinator(found)
             await keep(self._store, found)
         return self._named
@@ -131,7 +131,7 @@ def _served() -> Iterator[PipelineReference]:
 
     for name, one in made(ServeSettings).pipelines.items():
         try:
-            yield offer(one.path, one.verifier, one.run_settings())
+            yield load_reference(one.path, one.verifier, one.run_settings())
         except AgentRaftError as error:
             _log.warning("pipeline %s of [serve.pipelines] cannot be loaded: %s", name, error)
 

@@ -138,12 +138,12 @@ async def ledger_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIt
     """
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.places import data_directory  # noqa: PLC0415
-    from agentraft_ray.cluster.stores import LOOK_S, limits_of, seal_of, store_of  # noqa: PLC0415
+    from agentraft_ray.cluster.stores import LOOK_S, cipher_of, limits_of, store_of  # noqa: PLC0415
     from agentraft_ray.ledger import Ledger  # noqa: PLC0415
 
     has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
     store = store_of(place, wait_s=None if follows else LOOK_S) if has_runs else InMemoryCheckpointStore()  # a look makes no directory
-    ledger = Ledger(store, seal_of(place), limits_of(place))
+    ledger = Ledger(store, cipher_of(place), limits_of(place))
     try:
         await store.open()
         yield ledger

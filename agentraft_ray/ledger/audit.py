@@ -73,7 +73,7 @@ async def audit(logs: RunLogs, run_id: str) -> AuditReport:
     async def blob(payload: Payload) -> bytes | None:
         return await logs.blob(run_id, payload.digest)
 
-    report = await _audited(run_id, _records(logs, run_id), logs.seal, blob)
+    report = await _audited(run_id, _records(logs, run_id), logs.cipher, blob)
     moved = await logs.meta(run_id) != meta  # a run that continues while it is audited is compared with nothing
     return report if moved else _compared(report, meta.index, meta.head.hex(), _ending(meta))
 
@@ -115,7 +115,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     async def blob(payload: Payload) -> bytes | None:
         for name in opened.blob_names(payload.digest):
             if name in blobs:
-                return opened.open_blob(run_id, name, blobs[name])
+                return opened.decrypt_blob(run_id, name, blobs[name])
         return None
 
     report = await _audited(run_id, records(), opened, blob)
@@ -150,7 +150,7 @@ async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, bl
     async for data in stored:
         index = state.index
         try:
-            record = decode_record(cipher.open(run_id, index, data, state.head))
+            record = decode_record(cipher.decrypt(run_id, index, data, state.head))
             state.apply(record, data)  # refuses a commit whose certificate is not about exactly it
         except LogCorrupted as error:
             found.problem(index, str(error))
@@ -230,7 +230,7 @@ async def _records(logs: RunLogs, run_id: str) -> AsyncIterator[bytes]:
 async def _blob_names(logs: RunLogs, run_id: str, stored: Iterable[bytes]) -> list[bytes]:
     names: dict[bytes, None] = {}
     for index, data in enumerate(stored):
-        named = blob_of(decode_record(logs.seal.open(run_id, index, data)))
+        named = blob_of(decode_record(logs.cipher.decrypt(run_id, index, data)))
         if named is not None:
-            names.update(dict.fromkeys(logs.seal.blob_names(named)))
+            names.update(dict.fromkeys(logs.cipher.blob_names(named)))
     return list(names)

@@ -173,7 +173,7 @@ class Ledger:
 
     async def _endorsers(self, run_id: str, by: str, command: Callable[[RunState], Command]) -> frozenset[str]:
         waits = await self.store.inbox(run_id)  # first: what leaves it is in the log
-        inbox = [command_event(run_id, waiting, self.logs.seal) for waiting in waits]
+        inbox = [command_event(run_id, waiting, self.logs.cipher) for waiting in waits]
         fold = await self._current(run_id)
         wanted = command_event(run_id, command(fold.state), NoCipher())
         about = (wanted.step, wanted.lineage, wanted.output)

@@ -174,7 +174,7 @@ class StoreScores:
             start = self._counted.get(run_id, 0)
             stored = await self._logs.store.read(run_id, start, _RECORDS_AT_A_TIME)
             try:
-                records = [decode_record(self._logs.seal.open(run_id, index, one)) for index, one in enumerate(stored, start)]
+                records = [decode_record(self._logs.cipher.decrypt(run_id, index, one)) for index, one in enumerate(stored, start)]
             except LogCorrupted:  # a log that cannot be read has no scores
                 return
             for record in records:

@@ -83,7 +83,7 @@ class RunFold:
 
     def _take(self, stored: bytes) -> Record:
         state = self.state
-        record = decode_record(self._logs.seal.open(state.run_id, state.index, stored, state.head))
+        record = decode_record(self._logs.cipher.decrypt(state.run_id, state.index, stored, state.head))
         state.apply(record, stored)
         self._last = stored
         self.updated_at = getattr(record, "at", self.updated_at)

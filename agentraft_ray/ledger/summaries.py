@@ -97,7 +97,7 @@ class Summaries:
         return _of_ends(run_id, meta, head, records, committed, tuple(map(str, state.parked or ())))
 
     def _opened(self, run_id: str, index: int, stored: bytes) -> Record:
-        return decode_record(self._logs.seal.open(run_id, index, stored))
+        return decode_record(self._logs.cipher.decrypt(run_id, index, stored))
 
 
 def _of_ends(

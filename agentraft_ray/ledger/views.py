@@ -427,7 +427,7 @@ async def timeline(logs: RunLogs, run_id: str, start: int, count: int) -> Timeli
     await refuse_absent(logs, run_id)
     plan = plan_of((await logs.first_record(run_id)).plan)
     stored = await logs.store.read(run_id, start, count + 1)
-    opened = [decode_record(logs.seal.open(run_id, position, one)) for position, one in enumerate(stored[:count], start)]
+    opened = [decode_record(logs.cipher.decrypt(run_id, position, one)) for position, one in enumerate(stored[:count], start)]
     entries = tuple(entry_view(plan, position, record) for position, record in enumerate(opened, start))
     return Timeline(run_id, entries, start + count if len(stored) > count else None)
 

@@ -16,7 +16,7 @@ Events go in, records and commands come out. The host appends the records to the
 """
 
 from agentraft_ray.protocol.announce import announcements
-from agentraft_ray.protocol.machine import RunMachine, Seal
+from agentraft_ray.protocol.machine import Encrypt, RunMachine
 from agentraft_ray.protocol.messages import Ready
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, plan_of
 from agentraft_ray.protocol.records import decode_record, encode_record
@@ -24,13 +24,13 @@ from agentraft_ray.protocol.state import RunState, fold
 
 __all__ = [
     "BudgetSpec",
+    "Encrypt",
     "Plan",
     "PlanSpec",
     "Policies",
     "Ready",
     "RunMachine",
     "RunState",
-    "Seal",
     "StepSpec",
     "announcements",
     "decode_record",

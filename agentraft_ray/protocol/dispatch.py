@@ -40,7 +40,7 @@ __all__ = [
     "probe_granted",
     "raised",
     "returned",
-    "returned_ahead",
+    "speculation_returned",
     "try_service",
     "worker_lost",
 ]
@@ -370,7 +370,7 @@ def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
     _count_votes(run, attempt)
 
 
-def returned_ahead(run: Run, attempt: Attempt, event: SpeculationReturned) -> None:
+def speculation_returned(run: Run, attempt: Attempt, event: SpeculationReturned) -> None:
     """The step returned, and so did some of the speculative steps after it."""
     run.close_call(attempt, event.call.number)
     run.late = run.late + event.spent

@@ -15,11 +15,11 @@ from agentraft_ray.protocol import dispatch, transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
-from agentraft_ray.protocol.run import Run, Seal, plain
+from agentraft_ray.protocol.run import Encrypt, Run, plain
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["RunMachine", "Seal"]
+__all__ = ["Encrypt", "RunMachine"]
 
 _APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no further event in; the default of `Limits.batch_bytes_max`
 
@@ -27,14 +27,14 @@ _APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no furthe
 class RunMachine(Run):
     """Drives one run on behalf of the owner `state.token`.
 
-    `state` is the fold of a log whose last claim is that token's. `seal` makes stored bytes of record bytes. `listening`: there are
+    `state` is the fold of a log whose last claim is that token's. `encrypt` makes stored bytes of record bytes. `listening`: there are
     observers, so `Announce` commands are needed.
     """
 
     __slots__ = ("_full", "_head", "_index", "_is_drained", "_is_started")
 
-    def __init__(self, state: RunState, *, seal: Seal = plain, listening: bool = True) -> None:
-        super().__init__(state, seal=seal, listening=listening)
+    def __init__(self, state: RunState, *, encrypt: Encrypt = plain, listening: bool = True) -> None:
+        super().__init__(state, encrypt=encrypt, listening=listening)
         self._index, self._head = state.index, state.head  # where the log is when all that was taken is appended
         self._full: tuple[Ready, ...] = ()  # appends that are full, before the next one
         self._is_started = False

@@ -18,9 +18,9 @@ from agentraft_ray.protocol.records import CostBooked, ErrorInfo, Payload, Recor
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Run", "Seal", "plain"]
+__all__ = ["Encrypt", "Run", "plain"]
 
-Seal = Callable[[str, int, bytes, bytes], bytes]
+Encrypt = Callable[[str, int, bytes, bytes], bytes]
 """(run id, index, record bytes, head hash before it) -> stored bytes: encryption, or nothing."""
 
 
@@ -37,10 +37,10 @@ class Run:
         "_calls",
         "_commands",
         "_decided",
+        "_encrypt",
         "_needs",
         "_next_call",
         "_records",
-        "_seal",
         "_taken",
         "attempts",
         "late",
@@ -52,7 +52,7 @@ class Run:
         "token",
     )
 
-    def __init__(self, state: RunState, *, seal: Seal = plain, listening: bool = True) -> None:
+    def __init__(self, state: RunState, *, encrypt: Encrypt = plain, listening: bool = True) -> None:
         self.state = state
         self.plan = state.plan
         self.policies = state.plan.policies
@@ -63,7 +63,7 @@ class Run:
         self.late: Cost = FREE
         self._calls: dict[int, Attempt] = {}
         self._next_call = 0
-        self._seal = seal
+        self._encrypt = encrypt
         # The next append, and what follows it:
         self._records: list[bytes] = []
         self._decided: list[Record] = []
@@ -79,7 +79,7 @@ class Run:
         """Decide on a record: fold it into the state and queue it for the log."""
         state = self.state
         position = state.index
-        stored = self._seal(state.run_id, position, encode_record(record), state.head)
+        stored = self._encrypt(state.run_id, position, encode_record(record), state.head)
         state.apply(record, stored)
         self._records.append(stored)
         self._bytes += len(stored)

@@ -317,7 +317,7 @@ class RunState:
         self.reservations.clear()
 
     def _started(self, record: AttemptStarted) -> None:
-        if record.step not in self.ready and not self._is_copied() and not self._runs_ahead(record.step):  # a fork has its own limits
+        if record.step not in self.ready and not self._is_copied() and not self._may_speculate(record.step):  # a fork has its own limits
             self._refuse(f"step {record.step} is not ready to run, nor may it speculate after one that is")
         self._check_number(record.step, record.lineage, record.attempt)
         self.reservations[record.step, record.attempt, record.sample] = record.reserved
@@ -677,7 +677,7 @@ class RunState:
             return
         self.charged = self.cost if is_all else self.charged + cost
 
-    def _runs_ahead(self, step: int) -> bool:
+    def _may_speculate(self, step: int) -> bool:
         """Whether the step may speculate after a ready one."""
         for _ in range(self.plan.policies.speculate_max):
             parents = self.plan.parents(step)

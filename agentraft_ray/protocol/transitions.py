@@ -32,7 +32,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.PROBE, PermitGranted): dispatch.probe_granted,
     (Phase.PROBE, PermitDenied): dispatch.probe_denied,
     (Phase.RUNNING, StepReturned): dispatch.returned,
-    (Phase.RUNNING, SpeculationReturned): dispatch.returned_ahead,
+    (Phase.RUNNING, SpeculationReturned): dispatch.speculation_returned,
     (Phase.RUNNING, StepRaised): dispatch.raised,
     (Phase.RUNNING, StepCalled): dispatch.called,
     (Phase.RUNNING, StepAsked): dispatch.asked,

@@ -16,7 +16,7 @@ from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CallStands, Ready
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.compiled_pipeline import Program
+from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.logs import Acknowledged
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.results import Commits
@@ -32,52 +32,59 @@ class ActiveRun:
 
     `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
     `recording` = what waits until inner calls of its steps are in the log, by number.
-    `wake_at` = when the timer is due, seconds since the epoch. `told_waiting` = the waits that its observers know.
+    `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
     """
 
     __slots__ = (
         "acknowledged",
+        "announced_waits",
         "calls",
         "commits",
+        "hosted",
         "is_draining",
         "is_gone",
         "machine",
         "outputs",
-        "program",
         "ready",
         "recording",
         "run_id",
         "seen",
         "state",
         "task",
-        "told_waiting",
         "trace",
         "wake_at",
     )
 
     def __init__(
-        self, program: Program, state: RunState, store: RunStore, seal: Cipher, trace: RunTrace | None = None, *, listening: bool = False
+        self,
+        hosted: HostedPipeline,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        listening: bool = False,
     ) -> None:
         self.run_id = state.run_id
-        self.program = program
+        self.hosted = hosted
         self.state = state
         self.task = Task(state.task.goal, decode_output(state.task.inputs), state.task.id)  # for rules of this process alone
-        self.machine = RunMachine(state, seal=seal.seal, listening=listening)
-        compiled = program.compiled
-        self.outputs = RunOutputs(state, compiled.output_types, store, seal, compiled.limits.cached_outputs_bytes_max)
+        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        compiled = hosted.compiled
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
         self.commits: Commits | None = None  # for hosts that make its result
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
         self.recording: dict[int, asyncio.Future[CallStands | None]] | None = None
         self.seen: set[str] | None = None
-        self.told_waiting: tuple[Wait, ...] | None = None
+        self.announced_waits: tuple[Wait, ...] | None = None
         self.wake_at: float | None = None
         self.acknowledged = Acknowledged(state.token, state.index, state.head)
         self.trace = trace
         if trace is not None:
             trace.follow(state.token.epoch, state.traced_epochs[0])
-        if program.counter is not None:
-            program.counter.began()
+        if hosted.counter is not None:
+            hosted.counter.began()
         self.is_draining = False
         self.is_gone = False
 
@@ -87,7 +94,7 @@ class ActiveRun:
         assert ready is not None
         self.ready = None
         self.acknowledged = Acknowledged(answer.token, answer.index, answer.head)
-        position, counter, commits = ready.index, self.program.counter, 0
+        position, counter, commits = ready.index, self.hosted.counter, 0
         for record in ready.decided:
             if counter is not None:
                 counter.note(self.state, record)
@@ -143,17 +150,17 @@ class LocalRun(ActiveRun):
 
     def __init__(
         self,
-        program: Program,
+        hosted: HostedPipeline,
         state: RunState,
         store: RunStore,
-        seal: Cipher,
+        cipher: Cipher,
         commits: Commits,
         trace: RunTrace | None = None,
         *,
         tell: Callable[[Announce], None] | None = None,
         lapses: int = 0,
     ) -> None:
-        super().__init__(program, state, store, seal, trace, listening=tell is not None)
+        super().__init__(hosted, state, store, cipher, trace, listening=tell is not None)
         self.commits = commits
         self.tell = tell
         self.lapses = lapses

@@ -43,17 +43,17 @@ async def push(logs: RunLogs, run_id: str, command: Command) -> bool:
     Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from others.
     """
     await logs.record(run_id, 0)
-    return await logs.store.push_command(run_id, Command(command.id, logs.seal.seal_blob(run_id, _place(command), command.body)))
+    return await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
 
 
 def _place(command: Command) -> bytes:
     return b"command\x00" + command.id.encode()
 
 
-def command_event(run_id: str, command: Command, seal: Cipher) -> CommandReceived:
+def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
     """The machine's event for a command; what cannot be read is taken as one without effect, so that it leaves the inbox."""
     try:
-        body = msgspec.msgpack.decode(seal.open_blob(run_id, _place(command), command.body), type=_Body)
+        body = msgspec.msgpack.decode(cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body)
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
         body = _Body("unreadable")
     return CommandReceived(command.id, body.kind, body.step, body.lineage, body.output, body.by, body.note)
@@ -160,9 +160,9 @@ async def _take_commands(
     state = await logs.fold(run_id)
     if state.token != token:
         return False
-    machine = RunMachine(state, seal=logs.seal.seal, listening=tell is not None)
+    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=tell is not None)
     for command in await logs.store.inbox(run_id):
-        machine.feed(command_event(run_id, command, logs.seal), time.time())
+        machine.feed(command_event(run_id, command, logs.cipher), time.time())
     ready = machine.take_ready()
     if ready is None:
         return True
@@ -171,7 +171,7 @@ async def _take_commands(
         for child in state.children:
             with contextlib.suppress(RunNotFound):  # it was to begin only now
                 await end_unattended(logs, token.owner, child, poll_s=poll_s)
-    answer = await logs.store.append(append_entry(run_id, ready, logs.seal))
+    answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
     if answer.kind is not AnswerKind.APPENDED:
         return False
     for asked in ready.commands:

@@ -25,7 +25,7 @@ from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["ROLLBACK_DEPTH", "CompiledPipeline", "Program", "RunSettings", "budget_spec", "compile_pipeline", "plan_of_pipeline"]
+__all__ = ["ROLLBACK_DEPTH", "CompiledPipeline", "HostedPipeline", "RunSettings", "budget_spec", "compile_pipeline", "plan_of_pipeline"]
 
 ROLLBACK_DEPTH = 3
 _warned: set[str] = set()
@@ -163,7 +163,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.samples.samples_max if step.samples else 0,
                 step.version,
                 output.schema,
-                settings.speculate_max > 0 and _may_run_ahead(pipeline, position, parents),
+                settings.speculate_max > 0 and _may_speculate(pipeline, position, parents),
             )
         )
     has_own = any(step.verifier is not None for step in pipeline.block)
@@ -200,7 +200,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         raise InvalidPipeline(f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: {error}") from None
 
 
-def _may_run_ahead(pipeline: Pipeline, position: int, parents: tuple[int, ...]) -> bool:
+def _may_speculate(pipeline: Pipeline, position: int, parents: tuple[int, ...]) -> bool:
     """Whether the worker of the step before this one of the block may continue with it at once: both are pure, have the same placement, and
     wait for no one."""
     block = pipeline.block
@@ -271,7 +271,7 @@ class Breakers(Protocol):
     def shut(self, scope: str, for_s: float) -> None: ...
 
 
-class Program:
+class HostedPipeline:
     """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts."""
 
     breakers: Breakers

@@ -127,7 +127,7 @@ class Coordinator:
         admission = await environment.logs.admit(run_id, task_record(task, environment.limits), plan)
         return self._in_background(runs, run_id, created=admission.created)
 
-    async def pick_up(self, run_id: str) -> RunHandle:
+    async def recover(self, run_id: str) -> RunHandle:
         """Resume an existing run in the background, as `submit` does; one that waits only for people stays as it is until they decide.
         Raises RunNotFound, RunExpired, FingerprintMismatch.
         """

@@ -41,12 +41,12 @@ from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.active_run import LocalRun
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.commands import end_unattended
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, Program
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.differences import changed_between
 from agentraft_ray.runtime.executor import LocalExecutor, StepRunner
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs
-from agentraft_ray.runtime.observers import EventSink, resumed, told_of
+from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
 from agentraft_ray.runtime.results import Commits, error_result, result_of
@@ -170,7 +170,7 @@ class Environment:
 
     compiled: CompiledPipeline
     store: RunStore
-    seal: Cipher
+    cipher: Cipher
     logs: RunLogs
     breakers: LocalBreakers
     threads: StepThreads
@@ -179,11 +179,11 @@ class Environment:
     children: ChildRuns | None = None
 
     @cached_property
-    def program(self) -> Program:
+    def hosted(self) -> HostedPipeline:
         """The pipeline as this process hosts it."""
-        program = Program(self.compiled)
-        program.breakers = self.breakers
-        return program
+        hosted = HostedPipeline(self.compiled)
+        hosted.breakers = self.breakers
+        return hosted
 
     @property
     def plan(self) -> Plan:
@@ -209,7 +209,7 @@ class LocalEngine:
         self._executor = LocalExecutor(
             runner, environment.owner, environment.logs, self._answered, self._broken, self._record, environment.children
         )
-        self.scheduler: Scheduler[LocalRun] = Scheduler(_now, environment.seal, self._executor)
+        self.scheduler: Scheduler[LocalRun] = Scheduler(_now, environment.cipher, self._executor)
         mirrored = None if environment.mirror is None else self._mirrored
         self._appends = AppendQueue(self.scheduler, environment.logs, limits.batch_runs_max, self._spawn, mirrored)
         self.scheduler.on_append = self._appends.want
@@ -456,14 +456,14 @@ class LocalRuns:
         def note(state: RunState, record: Record) -> None:
             commits.note(record)
             if after is not None and state.index - 1 > after:
-                told.extend(told_of(state, record))
+                told.extend(announcements_of(state, record))
 
         state = await environment.logs.fold(run_id, note)
         if sink is not None:
             for announce in told:
                 sink.put(event_of(run_id, state.plan, announce))
         types, bytes_max = types_in_log(state, environment.output_types), environment.limits.cached_outputs_bytes_max
-        outputs = RunOutputs(state, types, environment.store, environment.seal, bytes_max)
+        outputs = RunOutputs(state, types, environment.store, environment.cipher, bytes_max)
         return await result_of(state, outputs, commits, started)
 
     async def close(self) -> None:
@@ -496,7 +496,7 @@ class LocalRuns:
                 try:
                     new = None if task is None else await environment.logs.admit(run_id, task, environment.plan, environment.owner.id)
                     is_ours = (new is not None and new.created) or self.recovery.known.get(run_id) is not None
-                    result = await self._one_after_another(run_id, started, sink, new)
+                    result = await self._claim_and_drive(run_id, started, sink, new)
                     has_succeeded = result.success
                     return result
                 finally:
@@ -512,7 +512,7 @@ class LocalRuns:
             if not self._under_way:
                 self._all_done.set()
 
-    async def _one_after_another(self, run_id: str, started: float, sink: EventSink | None, new: PendingAdmission | None) -> RunResult:
+    async def _claim_and_drive(self, run_id: str, started: float, sink: EventSink | None, new: PendingAdmission | None) -> RunResult:
         rewound = ""
         waits = False
         trace: RunTrace | None = None
@@ -570,10 +570,10 @@ class LocalRuns:
             state, commands, lost = await self._restore(run_id, claimed, sink, commits)
             rewound = rewound or lost
         run = LocalRun(
-            self.environment.program,
+            self.environment.hosted,
             state,
             self.environment.store,
-            self.environment.seal,
+            self.environment.cipher,
             commits,
             trace,
             tell=None if sink is None else _teller(sink, run_id, state),
@@ -610,7 +610,7 @@ class LocalRuns:
         def note(state: RunState, record: Record) -> None:
             commits.note(record)
             if sink is not None and state.index > first:
-                told.extend(told_of(state, record))
+                told.extend(announcements_of(state, record))
 
         recovered = await self.recovery.restore(run_id, claimed, note)
         state = recovered.state

@@ -375,7 +375,7 @@ class LocalExecutor:
 
     def name(self, call: _Call) -> str:
         """See `task_pool.Host`."""
-        step = call.run.program.plan.name(call.command.step)
+        step = call.run.hosted.plan.name(call.command.step)
         return f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} of run {call.run.run_id}"
 
     def _stop(self, call: _Call) -> None:
@@ -393,9 +393,9 @@ class LocalExecutor:
         run, step = call.run, command.step
         if self._owner.is_late or self._owner.lapses != run.lapses:
             await self._see_owner(run)
-        parents = run.program.plan.parents(step)
+        parents = run.hosted.plan.parents(step)
         near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
-        compiled = run.program.compiled
+        compiled = run.hosted.compiled
         recorder = partial(LocalRecorder, run, command.call, self._record, self._children)
         running = call.running = self._runner.prepare(
             command.call, command, compiled, run.run_id, run.state.task, run.outputs, near, recorder
@@ -405,23 +405,23 @@ class LocalExecutor:
             run.trace.dispatched(command)
             work = run.trace.within(command, work)
         event = await work
-        if run.program.counter is not None:
+        if run.hosted.counter is not None:
             for one, seconds in executions_of(run.state.plan, step, event):
-                run.program.counter.ran(one, seconds)
+                run.hosted.counter.ran(one, seconds)
         return event
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
         run = call.run
         running = call.running = RunningVerdict(command.call, command.allowance)
-        work = judge(run.program, run.outputs, command, running.spending)
+        work = judge(run.hosted, run.outputs, command, running.spending)
         if run.trace is not None:
             run.trace.asked(command)
             work = run.trace.within(command, work)
         event = running.returned(await work)
-        if run.program.counter is not None:
+        if run.hosted.counter is not None:
             steps = chain((command.step,), run.state.plan.followers(command.step))
             for step, verdict in zip(steps, (event.verdict, *event.ahead), strict=False):
-                run.program.counter.took(step, verdict.seconds)
+                run.hosted.counter.took(step, verdict.seconds)
         return event
 
     async def _see_owner(self, run: LocalRun) -> None:

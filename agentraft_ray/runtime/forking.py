@@ -216,7 +216,7 @@ async def fork(logs: RunLogs, run_id: str, step: str, new_id: str, plan: Plan | 
     # In a thread, because to fold a long log takes seconds, in which no lease would be renewed.
     admitted, shared = await asyncio.to_thread(_shared, origin, records, admitted, index)
     state = RunState(new_id)
-    first = logs.seal.seal(new_id, 0, encode_record(admitted))
+    first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
     state.apply(admitted, first)
     created, meta = await logs.store.admit(new_id, logs.admission_of(origin.task), first, state.head)
     if not created:
@@ -258,7 +258,7 @@ async def _copy(logs: RunLogs, origin: RunState, shared: Sequence[Record], state
         blobs: list[tuple[bytes, bytes]] = []
         while todo and len(stored) < _COPY_RECORDS_MAX and size < _COPY_BYTES_MAX:
             record = todo.popleft()
-            data = logs.seal.seal(state.run_id, state.index, encode_record(record), state.head)
+            data = logs.cipher.encrypt(state.run_id, state.index, encode_record(record), state.head)
             state.apply(record, data)
             stored.append(data)
             blobs += (copied := await _copied_blob(logs, origin.run_id, state.run_id, record))
@@ -291,8 +291,8 @@ async def _copied_blob(logs: RunLogs, source: str, target: str, record: Record) 
         if isinstance(record, AttemptRejected):
             return []
         raise LogCorrupted(f"run {source}: a blob of its log is missing; it cannot be forked here", run_id=source, index=-1)
-    name = logs.seal.blob_name(digest)
-    return [(name, logs.seal.seal_blob(target, name, data))]
+    name = logs.cipher.blob_name(digest)
+    return [(name, logs.cipher.encrypt_blob(target, name, data))]
 
 
 def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: int) -> tuple[RunAdmitted, list[Record]]:

@@ -18,7 +18,7 @@ from agentraft_ray.protocol.messages import Verdict, VerdictReturned, Verify
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import Payload, TaskRecord, is_for_people
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, Program
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.outputs import History, RunOutputs
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
 from agentraft_ray.runtime.steps import ends_us
@@ -136,7 +136,7 @@ def _free(verdict: Verdict) -> Verdict:
     return Verdict(None if verdict.result is None else replace(verdict.result, cost=FREE))
 
 
-async def judge(program: Program, outputs: RunOutputs, command: Verify, spending: Spending) -> list[Verdict]:
+async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending) -> list[Verdict]:
     """The verdict that `command` asks for, and those about speculative outputs; None in it if a second opinion is requested and there is no
     other mechanism.
 
@@ -153,7 +153,7 @@ async def judge(program: Program, outputs: RunOutputs, command: Verify, spending
     def request(step: int, attempt: int, data: bytes, spending: Spending) -> VerifyInput:
         return VerifyInput(
             task=task_copy(outputs.state.task),
-            step=program.compiled.pipeline.steps[step],
+            step=hosted.compiled.pipeline.steps[step],
             output=outputs.judged(step, data),
             history=History(outputs, step, near),
             attempt=attempt,
@@ -163,7 +163,7 @@ async def judge(program: Program, outputs: RunOutputs, command: Verify, spending
 
     following = follow(outputs.state.plan, command.step, data, command.ahead, near) if command.ahead else []
     first, is_suspect = (command.step, command.attempt, data), command.output is None
-    return await opinions(program.compiled, request, previous, program.checked, first, following, spending, is_suspect=is_suspect)
+    return await opinions(hosted.compiled, request, previous, hosted.checked, first, following, spending, is_suspect=is_suspect)
 
 
 async def opinions(

@@ -112,7 +112,7 @@ def blob_of(record: Record) -> bytes | None:
     return payload.digest if isinstance(payload, Payload) and payload.data is None else None
 
 
-def append_entry(run_id: str, ready: Ready, seal: Cipher) -> AppendEntry:
+def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
     """The append that a machine asks for.
 
     After a change of keys, a blob may be stored under several names. Then only the head proves it: the blob was written in one append with
@@ -120,8 +120,8 @@ def append_entry(run_id: str, ready: Ready, seal: Cipher) -> AppendEntry:
     """
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     if ready.blobs:
-        named = [(seal.blob_name(digest), data) for digest, data in ready.blobs]
-        blobs = tuple((name, seal.seal_blob(run_id, name, data)) for name, data in named)
+        named = [(cipher.blob_name(digest), data) for digest, data in ready.blobs]
+        blobs = tuple((name, cipher.encrypt_blob(run_id, name, data)) for name, data in named)
     return AppendEntry(
         run_id,
         ready.token,
@@ -132,7 +132,7 @@ def append_entry(run_id: str, ready: Ready, seal: Cipher) -> AppendEntry:
         ready.new_head,
         None,
         blobs,
-        tuple([names[0] for names in map(seal.blob_names, ready.needs) if len(names) == 1]) if ready.needs else (),
+        tuple([names[0] for names in map(cipher.blob_names, ready.needs) if len(names) == 1]) if ready.needs else (),
         ready.taken,
         ready.status,  # type: ignore[arg-type]
         ready.outcome,
@@ -142,9 +142,9 @@ def append_entry(run_id: str, ready: Ready, seal: Cipher) -> AppendEntry:
 class RunLogs:
     """The logs of a store, with their cipher."""
 
-    def __init__(self, store: RunStore, seal: Cipher) -> None:
+    def __init__(self, store: RunStore, cipher: Cipher) -> None:
         self.store = store
-        self.seal = seal
+        self.cipher = cipher
 
     async def admit(self, run_id: str, task: TaskRecord, plan: Plan, owner: str = "") -> PendingAdmission:
         """Make the run exist, claimed by `owner` if there is one; durable on return.
@@ -160,17 +160,17 @@ class RunLogs:
     def admission(self, run_id: str, task: TaskRecord, plan: Plan, trace: str = "") -> tuple[bytes, bytes, RunState]:
         """What admits a run: its digest, its first record as it is stored, and the state that it leads to."""
         record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
-        stored = self.seal.seal(run_id, 0, encode_record(record))
+        stored = self.cipher.encrypt(run_id, 0, encode_record(record))
         state = RunState(run_id)
         state.apply(record, stored)
         return self.admission_of(task), stored, state
 
     def admission_of(self, task: TaskRecord) -> bytes:
         """What the store keeps of a task to know it again. With a key, no one else can check a guess by it."""
-        return self.seal.blob_name(admission_digest(task))
+        return self.cipher.blob_name(admission_digest(task))
 
     def _is_admitted_as(self, meta: RunMeta, digest: bytes) -> bool:
-        return meta.admission == digest or meta.admission in self.seal.blob_names(digest)  # the first release had no key for it
+        return meta.admission == digest or meta.admission in self.cipher.blob_names(digest)  # the first release had no key for it
 
     async def refuse_another(self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta) -> None:
         """Check that the stored run `meta` is the one that was to be admitted. A finished run is, whatever pipeline it had: its log
@@ -205,7 +205,7 @@ class RunLogs:
         """The append that takes over the run with the store entry `meta`, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
         record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
-        stored = self.seal.seal(run_id, meta.index, encode_record(record), meta.head)
+        stored = self.cipher.encrypt(run_id, meta.index, encode_record(record), meta.head)
         head = chain(meta.head, stored)
         return AppendEntry(run_id, token, head, meta.index, meta.head, (stored,), head, claim=meta.token), record
 
@@ -243,7 +243,7 @@ class RunLogs:
     async def record(self, run_id: str, position: int) -> Record | None:
         """One record of a log, read-only; None if there is none. Raises LogCorrupted."""
         stored = await self.store.read(run_id, position, 1)
-        return decode_record(self.seal.open(run_id, position, stored[0])) if stored else None
+        return decode_record(self.cipher.decrypt(run_id, position, stored[0])) if stored else None
 
     async def admitted_plan(self, run_id: str) -> Plan:
         """The plan that a run was admitted with. Raises RunNotFound, LogCorrupted."""
@@ -256,17 +256,17 @@ class RunLogs:
         while True:
             batch = await self.store.read(run_id, len(found), _READ_RECORDS_MAX)
             for stored in batch:
-                found.append((decode_record(self.seal.open(run_id, len(found), stored, head)), stored))
+                found.append((decode_record(self.cipher.decrypt(run_id, len(found), stored, head)), stored))
                 head = chain(head, stored)
             if len(batch) < _READ_RECORDS_MAX:
                 return found
 
     async def blob(self, run_id: str, digest: bytes) -> bytes | None:
         """The content of a blob of a run, under any of its names; None if it is gone. Raises LogCorrupted."""
-        for name in self.seal.blob_names(digest):
+        for name in self.cipher.blob_names(digest):
             stored = await self.store.blob(run_id, name)
             if stored is not None:
-                return self.seal.open_blob(run_id, name, stored)
+                return self.cipher.decrypt_blob(run_id, name, stored)
         return None
 
     async def replay(self, run_id: str) -> AsyncIterator[tuple[RunState, Record]]:
@@ -278,7 +278,7 @@ class RunLogs:
         while True:
             batch = await self.store.read(run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
-                record = decode_record(self.seal.open(run_id, state.index, stored, state.head))
+                record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
                 state.apply(record, stored)
                 yield state, record
             if len(batch) < _READ_RECORDS_MAX:
@@ -347,10 +347,10 @@ def _expired(run_id: str, meta: RunMeta) -> RunExpired:
     return RunExpired(f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}", run_id=run_id, outcome=meta.outcome)
 
 
-async def checkpoints_of_log(store: RunStore, run_id: str, seal: Cipher | None = None) -> list[Checkpoint]:
+async def checkpoints_of_log(store: RunStore, run_id: str, cipher: Cipher | None = None) -> list[Checkpoint]:
     """A log as checkpoints: one for every step that is committed now, in the order of the pipeline."""
-    own_seal = store.own_seal if isinstance(store, LoggedCheckpointStore) else None
-    logs = RunLogs(store, seal or own_seal or NoCipher())
+    own_cipher = store.own_cipher if isinstance(store, LoggedCheckpointStore) else None
+    logs = RunLogs(store, cipher or own_cipher or NoCipher())
     meta = await store.meta(run_id)
     if meta is None or meta.expired:
         return []

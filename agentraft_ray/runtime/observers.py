@@ -18,7 +18,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.steps import ends_us
 
-__all__ = ["EventHook", "EventSink", "events_behind", "logged_events", "place_of", "resumed", "rewound_before", "told_of"]
+__all__ = ["EventHook", "EventSink", "announcements_of", "events_behind", "logged_events", "place_of", "resumed", "rewound_before"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -55,7 +55,7 @@ class EventSink:
             await self._tail
 
 
-def told_of(state: RunState, record: Record) -> list[Announce]:
+def announcements_of(state: RunState, record: Record) -> list[Announce]:
     """The events of the last record in `state`: the same live and whenever the log is read again."""
     told = announcements(state, record, state.index - 1)
     if told and isinstance(record, OwnerClaimed):
@@ -97,7 +97,7 @@ def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
 
 def events_behind(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
     """The events of the last record in `state` that come after `place`."""
-    told = [announce for announce in told_of(state, record) if (announce.position, announce.n) > place]
+    told = [announce for announce in announcements_of(state, record) if (announce.position, announce.n) > place]
     return [event_of(state.run_id, state.plan, announce) for announce in told]
 
 

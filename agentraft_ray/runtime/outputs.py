@@ -68,12 +68,12 @@ class CommittedOutputs(Protocol):
 class RunOutputs:
     """The committed outputs of one run by step. The newest ones, up to `bytes_max`, are kept as bytes; older ones are read back."""
 
-    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, seal: Cipher, bytes_max: int) -> None:
+    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, bytes_max: int) -> None:
         """`types` = what each step of the pipeline's block declares that it returns (`checkpoint.declared`)."""
         self.state = state
         self._types = types
         self._store = store
-        self._seal = seal
+        self._cipher = cipher
         self._bytes_max = bytes_max
         self._bytes = 0
         self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # step -> (log position, encoded output)
@@ -132,10 +132,10 @@ class RunOutputs:
         """The bytes of a payload, from its blob where the record does not hold them; blocks the caller."""
         if payload.data is not None:
             return payload.data
-        for name in self._seal.blob_names(payload.digest):
+        for name in self._cipher.blob_names(payload.digest):
             blob = self._store.blob_blocking(self.state.run_id, name)
             if blob is not None:
-                return self._seal.open_blob(self.state.run_id, name, blob)
+                return self._cipher.decrypt_blob(self.state.run_id, name, blob)
         raise self._missing(position)
 
     # --- the same for the event loop, which nothing may block ----------------------------------------------------------------
@@ -175,10 +175,10 @@ class RunOutputs:
         """The bytes of a payload, from its blob where the record does not hold them."""
         if payload.data is not None:
             return payload.data
-        for name in self._seal.blob_names(payload.digest):
+        for name in self._cipher.blob_names(payload.digest):
             blob = await self._store.blob(self.state.run_id, name)
             if blob is not None:
-                return self._seal.open_blob(self.state.run_id, name, blob)
+                return self._cipher.decrypt_blob(self.state.run_id, name, blob)
         raise self._missing(position)
 
     async def fetch_call(self, position: int) -> CallRecorded:
@@ -201,7 +201,7 @@ class RunOutputs:
     def _opened(self, position: int, stored: bytes | None) -> Any:
         if stored is None:
             raise self._missing(position)
-        return decode_record(self._seal.open(self.state.run_id, position, stored))
+        return decode_record(self._cipher.decrypt(self.state.run_id, position, stored))
 
     def _missing(self, position: int) -> LogCorrupted:
         run_id = self.state.run_id
@@ -388,7 +388,7 @@ class LoggedRuns:
     def __init__(
         self,
         open_store: Callable[[], RunStore],
-        seal: Cipher,
+        cipher: Cipher,
         *,
         runs_max: int = 64,
         bytes_max: int = 64 * 1024 * 1024,
@@ -398,7 +398,7 @@ class LoggedRuns:
     ) -> None:
         self._open_store = open_store
         self._store: RunStore | None = None
-        self.seal = seal
+        self.cipher = cipher
         self._runs_max = runs_max
         self._bytes_max = bytes_max
         self._outputs_bytes_max = outputs_bytes_max
@@ -444,7 +444,7 @@ class LoggedRuns:
         if run is not None and run.outputs.state.index:
             return run.outputs.state.task
         stored = self.store.read_blocking(run_id, 0)
-        record = None if stored is None else decode_record(self.seal.open(run_id, 0, stored))
+        record = None if stored is None else decode_record(self.cipher.decrypt(run_id, 0, stored))
         if not isinstance(record, RunAdmitted):
             raise _missing(run_id)
         return record.task
@@ -454,7 +454,7 @@ class LoggedRuns:
         with self._lock:
             run = self._runs.get(run_id)
             if run is None:
-                run = _LoggedRun(RunOutputs(RunState(run_id), types, store, self.seal, self._outputs_bytes_max), now)
+                run = _LoggedRun(RunOutputs(RunState(run_id), types, store, self.cipher, self._outputs_bytes_max), now)
                 self._runs[run_id] = run
             run.used_at = now
             self._runs.move_to_end(run_id)
@@ -491,7 +491,7 @@ class LoggedRuns:
             batch = self.store.read_many_blocking(state.run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
                 position, before = state.index, state.head
-                record = decode_record(self.seal.open(state.run_id, position, stored, before))
+                record = decode_record(self.cipher.decrypt(state.run_id, position, stored, before))
                 state.apply(record, stored)
                 run.before = before
                 if type(record) is StepCommitted and record.output.data is not None:
@@ -537,7 +537,7 @@ class LoggedOutputs:
 
     def judged_data(self, payload: Payload, position: int) -> tuple[bytes, str]:
         """The stored bytes of a payload; with `position` those of the commit there, and the verifier that passed it."""
-        outputs = RunOutputs(RunState(self._run_id), self._types, self._runs.store, self._runs.seal, 0)  # no log is needed for that
+        outputs = RunOutputs(RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0)  # no log is needed for that
         if position < 0:
             return outputs.payload_data(payload, position), ""
         record = outputs.record_at(position)

@@ -42,7 +42,7 @@ async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by
             None if budget is None else _raised(state.plan.policies.budget, budget_spec(budget)),
             plain_text(by, _BY_CHARS_MAX),
         )
-        stored = logs.seal.seal(run_id, state.index, encode_record(record), state.head)
+        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
         head = chain(state.head, stored)
         entry = AppendEntry(run_id, owner, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)
         answer = await logs.store.append(entry)

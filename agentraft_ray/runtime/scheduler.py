@@ -58,8 +58,8 @@ def _instant_verdict(
     run: ActiveRun, step: int, attempt: int, data: bytes, near: dict[int, bytes], timeout_s: float
 ) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
-    program = run.program
-    compiled, place = program.compiled, step % program.plan.width
+    hosted = run.hosted
+    compiled, place = hosted.compiled, step % hosted.plan.width
     judged = compiled.pipeline.steps[step]
     if callable(judged.needs_approval):  # a user's function, which is a verifier's to ask
         return None
@@ -68,19 +68,19 @@ def _instant_verdict(
         try:
             output = compiled.output_types[place].decode(data, is_new=True)
         except OutputMismatch as error:
-            return program.checked(misfit_verdict(error))
+            return hosted.checked(misfit_verdict(error))
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
         verdict = verifier.verify_now(VerifyInput(run.task, judged, output, History(run.outputs, step, near), attempt, timeout_s))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
-    return None if verdict is None else program.checked(verdict)
+    return None if verdict is None else hosted.checked(verdict)
 
 
-def _instant_verdicts_ahead(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
+def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
     """The same about the speculative outputs that were made from `data`, up to the first one that does not pass."""
     near: dict[int, bytes] = {}
-    for step, output in follow(run.program.plan, command.step, data, command.ahead, near):
+    for step, output in follow(run.hosted.plan, command.step, data, command.ahead, near):
         verdict = _instant_verdict(run, step, 0, output, near, command.timeout_s)
         if verdict is None:
             return
@@ -100,9 +100,9 @@ _TIMERS_SPARE = 256
 class Scheduler(Generic[R]):
     """The active runs of one owner. `clock` gives seconds since the epoch. Set the `on_*` hooks before the first run comes."""
 
-    def __init__(self, clock: Callable[[], float], seal: Cipher, executor: Executor) -> None:
+    def __init__(self, clock: Callable[[], float], cipher: Cipher, executor: Executor) -> None:
         self.clock = clock
-        self.seal = seal
+        self.cipher = cipher
         self.executor = executor
         self.runs: dict[str, R] = {}
         self.appends: list[R] = []  # runs whose next append waits to be sent
@@ -194,7 +194,7 @@ class Scheduler(Generic[R]):
         for number in list(run.calls):
             self.executor.cancel(run, number)
         for permit in run.machine.permits():
-            run.program.breakers.settle(permit, "released")
+            run.hosted.breakers.settle(permit, "released")
         if run.trace is not None:
             run.trace.end()
 
@@ -210,13 +210,13 @@ class Scheduler(Generic[R]):
         what they cost."""
         if run.is_gone:
             return
-        program = run.program
+        hosted = run.hosted
         try:
             if type(event) is StepReturned or type(event) is SpeculationReturned:
-                program.answered.add(step % program.plan.width)
+                hosted.answered.add(step % hosted.plan.width)
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
-            elif type(event) is StepRaised and event.outage is not None and step % program.plan.width in program.answered:
+            elif type(event) is StepRaised and event.outage is not None and step % hosted.plan.width in hosted.answered:
                 event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
             run.machine.feed(event, self.clock())
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
@@ -240,7 +240,7 @@ class Scheduler(Generic[R]):
         """The breaker itself has answered."""
         run = self._asked.pop(id(event.call), (None, None))[1]
         if run is not None and run.is_gone and isinstance(event, PermitGranted):
-            run.program.breakers.settle(event.permit, "released")
+            run.hosted.breakers.settle(event.permit, "released")
         elif run is not None:
             self.answered(run, event, -1)
 
@@ -253,8 +253,8 @@ class Scheduler(Generic[R]):
     def take_appends(self, runs_max: int) -> list[tuple[R, AppendEntry]]:
         """The appends that wait, at most `runs_max` of them, as they go to the store."""
         taken, self.appends = self.appends[:runs_max], self.appends[runs_max:]
-        seal = self.seal
-        return [(run, append_entry(run.run_id, run.ready, seal)) for run in taken if run.ready is not None]
+        cipher = self.cipher
+        return [(run, append_entry(run.run_id, run.ready, cipher)) for run in taken if run.ready is not None]
 
     def appended(self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
         """The store has answered; each run alone."""
@@ -319,7 +319,7 @@ class Scheduler(Generic[R]):
             run.seen = set()
         if command.id not in run.seen:
             run.seen.add(command.id)
-            run.machine.feed(command_event(run.run_id, command, self.seal), now)
+            run.machine.feed(command_event(run.run_id, command, self.cipher), now)
 
     def _go(self, run: R) -> None:
         self._due[run] = None
@@ -368,14 +368,14 @@ class Scheduler(Generic[R]):
             self._leave(run)
             self.on_waiting(run)
         elif parked is None:
-            run.told_waiting = None
-        elif parked != run.told_waiting and run.machine.idle and self._waits_long(run, wake_at):
-            run.told_waiting = parked
+            run.announced_waits = None
+        elif parked != run.announced_waits and run.machine.idle and self._waits_long(run, wake_at):
+            run.announced_waits = parked
             self.on_waiting(run)
 
     def _waits_long(self, run: R, wake_at: float | None) -> bool:
         """Whether observers should get this wait: a breaker's cooldown passes by itself, as most waits for a verifier do."""
-        return wake_at is None or waits_long(run.state, wake_at - self.clock(), run.program.compiled.limits)
+        return wake_at is None or waits_long(run.state, wake_at - self.clock(), run.hosted.compiled.limits)
 
     def _leave(self, run: R) -> None:
         run.leave()
@@ -385,7 +385,7 @@ class Scheduler(Generic[R]):
             del self.runs[run.run_id]
 
     def _act(self, run: R, commands: Iterable[AnyCommand]) -> None:
-        machine, breakers = run.machine, run.program.breakers
+        machine, breakers = run.machine, run.hosted.breakers
         self._due[run] = None
         for command in commands:
             kind = type(command)
@@ -426,24 +426,24 @@ class Scheduler(Generic[R]):
             return
         if run.trace is not None:
             run.trace.asked(command)
-        ahead = tuple(_instant_verdicts_ahead(run, command, data)) if command.ahead and verdict.passed else ()
+        ahead = tuple(_instant_speculative_verdicts(run, command, data)) if command.ahead and verdict.passed else ()
         self._verdicts.append((run, VerdictReturned(command.call, verdict, 0.0, ahead), command.step))
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
     """Trace and count a verdict. For a verifier that is unavailable, the returned event says whether it has ever worked here."""
-    program, result = run.program, event.result
+    hosted, result = run.hosted, event.result
     if run.trace is not None:
         run.trace.judged(event)
-    if program.counter is not None:
-        program.counter.judged(step, result)
+    if hosted.counter is not None:
+        hosted.counter.judged(step, result)
         if event.ahead:
-            for following, verdict in zip(program.plan.followers(step), event.ahead, strict=False):
-                program.counter.judged(following, verdict.result)
-    place = ~(step % program.plan.width)
-    if place not in program.answered:
+            for following, verdict in zip(hosted.plan.followers(step), event.ahead, strict=False):
+                hosted.counter.judged(following, verdict.result)
+    place = ~(step % hosted.plan.width)
+    if place not in hosted.answered:
         if result is None or result.kind is not VerdictKind.FAULT:
-            program.answered.add(place)
+            hosted.answered.add(place)
     elif result is not None and result.failure is not None:
         failure = msgspec.structs.replace(result.failure, has_answered=True)
         return msgspec.structs.replace(event, result=replace(result, failure=failure))

@@ -80,7 +80,7 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
         try:
             store = cluster.new_store()
             await store.open()
-            ledger = Ledger(store, cluster.seal)
+            ledger = Ledger(store, cluster.cipher)
             coordinators = await asyncio.to_thread(_coordinators, cluster, settings)
             try:
                 yield Services(ledger, ClusterHost(cluster, ledger, coordinators), settings)

@@ -9,7 +9,7 @@ from fastapi import FastAPI
 
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.cluster.signals import until_told
+from agentraft_ray.cluster.signals import wait_for_stop_signal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.cluster_host import opened_on_cluster
@@ -58,7 +58,7 @@ def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[Addres
         try:
             serve.run(application, name=_APPLICATION, route_prefix="/")
             ready(Address(_get_global_client().root_url, token))
-            until_told()
+            wait_for_stop_signal()
         finally:
             if is_shared:
                 serve.delete(_APPLICATION)

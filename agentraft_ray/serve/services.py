@@ -13,9 +13,9 @@ from typing import Literal, Protocol
 from agentraft_ray.api import coordinator_of
 from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.checkpoint.base import RunMeta, RunPlace
-from agentraft_ray.cluster.offers import PipelineReference, keep, offer
+from agentraft_ray.cluster.offers import PipelineReference, keep, load_reference
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.cluster.stores import limits_of, seal_of, store_of
+from agentraft_ray.cluster.stores import cipher_of, limits_of, store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.ledger import Ledger
@@ -72,13 +72,13 @@ def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
 
     Imports the pipelines now. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable.
     """
-    references = {name: offer(one.path, one.verifier, one.run_settings()) for name, one in settings.pipelines.items()}
+    references = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in settings.pipelines.items()}
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         opened = store_of(store)
         await opened.open()
-        ledger = Ledger(opened, seal_of(store), limits_of(store))
+        ledger = Ledger(opened, cipher_of(store), limits_of(store))
         host: Host = LocalHost(ledger, references, runs_max=settings.runs_max, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
         try:
             await host.open()
@@ -222,7 +222,7 @@ class LocalHost:
         coordinator = self._coordinators.get((await self._ledger.logs.admitted_plan(run_id)).fingerprint)
         if coordinator is None:
             return False
-        await coordinator.pick_up(run_id)
+        await coordinator.recover(run_id)
         return True
 
     async def look(self, run_id: str) -> None:
@@ -242,7 +242,7 @@ class LocalHost:
     # --- what they are made of -------------------------------------------------------------------------------------------------
 
     def _coordinator(self, known: PipelineReference) -> Coordinator:
-        return coordinator_of(known.compiled, self._ledger.store, self._ledger.logs.seal, self._note)
+        return coordinator_of(known.compiled, self._ledger.store, self._ledger.logs.cipher, self._note)
 
     def _note(self, event: Event) -> None:
         if event.position >= 0:

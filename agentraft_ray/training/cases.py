@@ -213,7 +213,7 @@ def write_logged_cases(asked: Namespace) -> None:
 
 async def _logged(asked: Namespace) -> list[LabelledCase]:
     """The cases in the logs of all finished runs of a store, or of the named ones."""
-    from agentraft_ray.cluster.stores import LOOK_S, seal_of, settings_here, store_of  # noqa: PLC0415 - for this command alone
+    from agentraft_ray.cluster.stores import LOOK_S, cipher_of, settings_here, store_of  # noqa: PLC0415 - for this command alone
 
     options = {name: getattr(asked, name) for name in ("store", "directory", "prefix", "durability")}
     place = settings_here(**{name: value for name, value in options.items() if value is not None})
@@ -221,7 +221,7 @@ async def _logged(asked: Namespace) -> list[LabelledCase]:
     store = store_of(place, wait_s=LOOK_S)
     try:
         await store.open()
-        return [case async for case in finished_cases(store, seal_of(place), runs)]
+        return [case async for case in finished_cases(store, cipher_of(place), runs)]
     finally:
         await store.close()
 

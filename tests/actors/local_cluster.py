@@ -22,7 +22,7 @@ from agentraft_ray import Event, Pipeline, RulesVerifier, RunResult, Step, Task,
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor
-from agentraft_ray.actors.coordinator import CoordinatorActor, ShardSettings
+from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettings
 from agentraft_ray.actors.definitions import Definition, load_compiled
 from agentraft_ray.actors.hosting import LongPollActor
 from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec, open_store
@@ -39,7 +39,7 @@ from agentraft_ray.checkpoint.connections import Reply
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.scripts import TRANSITION, frame, sha1
-from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Follower
+from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscriber
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepContext
@@ -272,7 +272,7 @@ class Writing:
         here = await self._here()
         if id(here) not in self._wired:
             self._wired.add(id(here))
-            here.wire.exchange = partial(self._exchange, here.wire.exchange)  # type: ignore[method-assign]
+            here.connections.exchange = partial(self._exchange, here.connections.exchange)  # type: ignore[method-assign]
         return here
 
     async def _exchange(self, exchange: Callable[..., Awaitable[Reply]], key: str, command: bytes, *words: Any) -> Reply:
@@ -364,7 +364,7 @@ class LocalCluster:
         )
 
     def _coordinator(self, life: _Life, index: int) -> CoordinatorActor:
-        settings = ShardSettings(
+        settings = CoordinatorSettings(
             self.name, self.cluster_id, index, self.shards, self.spec, {"": self.workers}, self.verifiers, self.runs_max, "", self.limits
         )
         actor = CoordinatorActor(
@@ -493,8 +493,8 @@ class LocalCluster:
             stored = await reader.read(run_id)
         finally:
             await reader.close()
-        seal = NoCipher()
-        return [(decode_record(seal.open(run_id, at, one)), one) for at, one in enumerate(stored)]
+        cipher = NoCipher()
+        return [(decode_record(cipher.decrypt(run_id, at, one)), one) for at, one in enumerate(stored)]
 
     async def state(self, run_id: str) -> RunState:
         return fold(run_id, await self.records(run_id))
@@ -542,26 +542,26 @@ class Client:
         words = {"on_open": "park", "limits": self.cluster.limits} | settings
         return load_compiled(encode(Definition(path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**words))))
 
-    def follower(
+    def subscriber(
         self, compiled: CompiledPipeline, run_id: str, task: Task | None, *, listens: bool = False, until_waiting: bool = False
-    ) -> Follower:
+    ) -> Subscriber:
         record = None if task is None else task_record(task, self.cluster.limits)
         sink = EventSink(self.events.setdefault(run_id, []).append) if listens else None
         submission = RunSubmission(run_id, compiled.identity, record, listens, current_trace())
-        return Follower(compiled, self.store, NoCipher(), submission, sink, until_waiting=until_waiting)
+        return Subscriber(compiled, self.store, NoCipher(), submission, sink, until_waiting=until_waiting)
 
-    async def submit(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> Follower:
+    async def submit(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> Subscriber:
         """Submit a run (`goal` None: follow one that exists); returns when it is accepted."""
         inputs = words.pop("inputs", None) or {}
         task = None if goal is None else Task(goal, inputs, id=run_id)
-        follower = self.follower(compiled, run_id, task, **words)
+        subscriber = self.subscriber(compiled, run_id, task, **words)
         async with asyncio.timeout(WAIT_S):
-            await follower.accepted(self.link(run_id))
-        return follower
+            await subscriber.accepted(self.link(run_id))
+        return subscriber
 
-    async def result(self, follower: Follower) -> RunResult:
+    async def result(self, subscriber: Subscriber) -> RunResult:
         async with asyncio.timeout(WAIT_S):
-            return await follower.result(self.link(follower.run_id))
+            return await subscriber.result(self.link(subscriber.run_id))
 
     async def run(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> RunResult:
         return await self.result(await self.submit(compiled, run_id, goal, **words))

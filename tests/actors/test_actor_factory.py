@@ -28,25 +28,25 @@ class Registry:
         return name not in self.owners
 
     def start(self, name: str, create: Callable[[], Any]) -> str:
-        program = create.args[2][0]  # type: ignore[attr-defined]  # the arguments of its actor
+        hosted = create.args[2][0]  # type: ignore[attr-defined]  # the arguments of its actor
         if name == ACTORS[0]:
             self._looks.wait(10)
         with self._lock:
             if name in self.owners:
                 raise PeerLost(f"actor {name} cannot be created", peer=name)
-            self.owners[name] = program
+            self.owners[name] = hosted
         return name
 
 
-def actor_factory(program: str) -> RayActorFactory:
+def actor_factory(hosted: str) -> RayActorFactory:
     found = RayActorFactory()
-    found.places = {name: Placement(name, lambda: (program,)) for name in ACTORS}
+    found.places = {name: Placement(name, lambda: (hosted,)) for name in ACTORS}
     return found
 
 
-async def launch(program: str) -> list[BaseException | None]:
+async def launch(hosted: str) -> list[BaseException | None]:
     """As a supervisor does: all of them at once."""
-    made = actor_factory(program)
+    made = actor_factory(hosted)
     return await asyncio.gather(*(made.create(ChildSpec(name, name)) for name in ACTORS), return_exceptions=True)
 
 
@@ -55,12 +55,12 @@ async def test_of_two_programs_that_launch_one_name_only_one_creates_actors(monk
     registry = Registry(looks_first=2 if at_once else 1)
     monkeypatch.setattr(ray_calls, "is_dead", registry.is_dead)
     monkeypatch.setattr(ray_calls, "start", registry.start)
-    programs = ("one", "other")
-    outcomes = await asyncio.gather(*map(launch, programs)) if at_once else [await launch(program) for program in programs]
+    pipelines = ("one", "other")
+    outcomes = await asyncio.gather(*map(launch, pipelines)) if at_once else [await launch(hosted) for hosted in pipelines]
     (winner,) = set(registry.owners.values())
     assert sorted(registry.owners) == sorted(ACTORS)
-    for program, outcome in zip(programs, outcomes, strict=True):
-        assert {type(one) for one in outcome} == {type(None) if program == winner else NameTaken}
+    for hosted, outcome in zip(pipelines, outcomes, strict=True):
+        assert {type(one) for one in outcome} == {type(None) if hosted == winner else NameTaken}
 
 
 async def test_a_first_actor_that_ray_refuses_for_another_reason_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,9 +54,9 @@ async def test_failures_of_two_shards_open_a_scope_together_and_each_is_told(clu
     assert [one.state for one in first.words] == [CLOSED]
     second = await told(cluster, report(1, *failures(1, "b"), client="other"))
     assert [(one.scope, one.state, one.retry_in_s) for one in second.words] == [(SCOPE, OPEN, 10.0)]
-    news = await told(cluster, report(2, incarnation=first.incarnation, version=first.version))
-    assert [one.state for one in news.words] == [OPEN]
-    later = await told(cluster, report(3, incarnation=news.incarnation, version=news.version))
+    changes = await told(cluster, report(2, incarnation=first.incarnation, version=first.version))
+    assert [one.state for one in changes.words] == [OPEN]
+    later = await told(cluster, report(3, incarnation=changes.incarnation, version=changes.version))
     assert later.words == ()
 
 
@@ -100,9 +100,9 @@ async def test_one_probe_at_a_time_which_expires_by_the_clock_of_the_actor(clust
     denied, none = await ask(cluster, "b")
     assert (denied.state, denied.retry_in_s, none) == (HALF_OPEN, 20.0, None)
     cluster.clock.now_s += 20
-    following = await probe(cluster, "b")
+    subscription = await probe(cluster, "b")
     assert (await settle(cluster, permit, "success", 2)).words[0].state is HALF_OPEN
-    assert (await settle(cluster, following, "success", 3)).words[0].state is CLOSED
+    assert (await settle(cluster, subscription, "success", 3)).words[0].state is CLOSED
 
 
 async def test_a_released_probe_is_news_for_everybody_else(cluster: Cluster) -> None:
@@ -111,8 +111,8 @@ async def test_a_released_probe_is_news_for_everybody_else(cluster: Cluster) -> 
     permit = await probe(cluster)
     before = await told(cluster, report(1, client="other"))
     await settle(cluster, permit, "released")
-    news = await told(cluster, report(2, client="other", incarnation=before.incarnation, version=before.version))
-    assert [(one.state, one.retry_in_s) for one in news.words] == [(HALF_OPEN, 0.0)]
+    changes = await told(cluster, report(2, client="other", incarnation=before.incarnation, version=before.version))
+    assert [(one.state, one.retry_in_s) for one in changes.words] == [(HALF_OPEN, 0.0)]
 
 
 async def test_a_trip_a_probe_and_its_end_are_stored_before_anybody_hears_of_them(cluster: Cluster) -> None:

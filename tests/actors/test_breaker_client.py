@@ -86,9 +86,9 @@ async def test_a_lost_reply_makes_no_outcome_count_twice(shards: tuple[Shard, Sh
     one.peer.lose_replies = 3
     one.end("failure", 2)
     await until(lambda: one.peer.lose_replies == 0)
-    await until(lambda: one.breakers.shard.report_in_flight is None and not one.breakers.shard.has_news)
+    await until(lambda: one.breakers.shard.report_in_flight is None and not one.breakers.shard.has_unreported)
     two.end("success")
-    await until(lambda: not two.breakers.shard.has_news)
+    await until(lambda: not two.breakers.shard.has_unreported)
     assert one.state is BreakerState.CLOSED
 
 

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from agentraft_ray.actors.breaker.client import LocalPermit, ShardBreakers
+from agentraft_ray.actors.breaker.client import CoordinatorBreakers, LocalPermit
 from agentraft_ray.actors.breaker.messages import BreakerSettings, ProbeAnswers, Report
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.actors.rpc.timings import BreakerTimings
@@ -30,7 +30,7 @@ class Shard:
         self.cluster, self.name, self.ahead_s = cluster, name, ahead_s
         self.peer = ActorPeer(cluster)
         self.wakes = self.attempts = 0
-        self.breakers = ShardBreakers(policy, name, self._wake, timings)
+        self.breakers = CoordinatorBreakers(policy, name, self._wake, timings)
 
     def _wake(self) -> None:
         self.wakes += 1
@@ -257,12 +257,12 @@ async def test_the_probe_under_way_outlives_the_actor_and_a_lost_one_is_given_up
     cluster.restart()
     cluster.clock.now_s += 20.0
     assert two.ask() is None
-    (following,) = await two.question()
-    assert isinstance(following, PermitGranted)
+    (subscription,) = await two.question()
+    assert isinstance(subscription, PermitGranted)
     one.end(granted.permit, "success")
     await one.report()
     assert one.state is HALF_OPEN
-    two.end(following.permit, "success")
+    two.end(subscription.permit, "success")
     await two.report()
     assert two.state is CLOSED
 
@@ -498,7 +498,7 @@ TestClusterLaws.settings = settings(max_examples=40, stateful_step_count=40)
 
 async def test_what_one_shard_says_about_a_scope_holds_for_all_as_soon_as_they_listen(cluster: Cluster) -> None:
     first, second = await shards(cluster)
-    listening = asyncio.create_task(cluster.actor.news(second.breakers.listen()))
+    listening = asyncio.create_task(cluster.actor.changes(second.breakers.listen()))
     await asyncio.sleep(0)
     first.breakers.shut(SCOPE, 3600.0, first.now_s)
     assert first.state is OPEN
@@ -523,7 +523,7 @@ async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster
     first, second = await shards(cluster)
     first.fail(3)
     await first.report()
-    second.breakers.told(await cluster.actor.news(second.breakers.listen()), second.now_s)
+    second.breakers.told(await cluster.actor.changes(second.breakers.listen()), second.now_s)
     cluster.clock.now_s += POLICY.cooldown_s
     assert second.ask() is None
     (probe,) = await second.question()
@@ -531,10 +531,10 @@ async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster
     second.end(probe.permit, "success")
     await second.report()  # closed, in a new generation
     first.breakers.shut(SCOPE, 60.0, first.now_s)
-    first.breakers.told(await cluster.actor.news(first.breakers.listen()), first.now_s)
+    first.breakers.told(await cluster.actor.changes(first.breakers.listen()), first.now_s)
     assert first.state is OPEN
     await first.report()
-    second.breakers.told(await cluster.actor.news(second.breakers.listen()), second.now_s)
+    second.breakers.told(await cluster.actor.changes(second.breakers.listen()), second.now_s)
     assert (first.state, second.state) == (OPEN, OPEN)
 
 
@@ -542,5 +542,5 @@ async def test_who_listens_is_answered_in_the_end_also_without_news() -> None:
     quiet = Cluster(BreakerSettings(write_every_s=0.02, store_wait_s=0.5, listen_s=0.05))
     (shard,) = await shards(quiet, 1)
     async with asyncio.timeout(5):
-        shard.breakers.told(await quiet.actor.news(shard.breakers.listen()), shard.now_s)
+        shard.breakers.told(await quiet.actor.changes(shard.breakers.listen()), shard.now_s)
     assert shard.state is CLOSED

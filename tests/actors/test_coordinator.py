@@ -108,7 +108,7 @@ async def test_a_pipeline_is_accepted_though_the_worker_that_is_asked_first_is_b
 
 async def test_steps_wait_for_workers_of_their_own_until_somebody_starts_them(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    follower = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
+    subscriber = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
 
     class Hands:
         async def hire(self, name: str, group: str) -> None:
@@ -132,7 +132,7 @@ async def test_steps_wait_for_workers_of_their_own_until_somebody_starts_them(cl
     groups = Groups(cluster.name, cluster.workers, cluster.coordinators, Hands(), count_min=1, count_max=1, idle_s=60.0)
     await until(lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()), "b waits")
     await groups.look()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert len({ran.life for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
 
 
@@ -230,9 +230,9 @@ async def test_an_approval_lets_a_run_go_on_and_its_client_hears_the_end(cluster
     waiting = await client.run(compiled, "run", until_waiting=True)
     assert waiting.status == "waiting"
     assert waiting.waiting_for == ("approval:draft",)
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await client.decide("run", "approve", "draft", look=look)
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert cluster.tally.count("draft") == 1
     await cluster.check("run")
 
@@ -254,9 +254,9 @@ async def test_who_comes_back_to_a_run_is_not_told_of_an_approval_that_was_given
             await asyncio.sleep(0.01)
     await other.decide("run", "approve", "mail")
     await until(lambda: cluster.tally.count("send"), "it goes on")
-    follower = await client.submit(compiled, "run", until_waiting=True)
+    subscriber = await client.submit(compiled, "run", until_waiting=True)
     may_end.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
 
 
 async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(cluster: LocalCluster) -> None:
@@ -342,10 +342,10 @@ async def test_a_running_run_is_cancelled_and_its_step_with_it(cluster: LocalClu
         return "never"
 
     client = await cluster.client()
-    follower = await client.submit(client.host([Step("endless", endless)]), "run")
+    subscriber = await client.submit(client.host([Step("endless", endless)]), "run")
     await until(lambda: cluster.tally.ran, "the step")
     await client.cancel("run")
-    assert (await client.result(follower)).status == "cancelled"
+    assert (await client.result(subscriber)).status == "cancelled"
     await until(lambda: cluster.tally.ran[0].is_over, "the step's end")
     await cluster.check("run", outcome="cancelled")
 
@@ -354,9 +354,9 @@ async def test_a_waiting_run_is_cancelled_by_the_poll_alone(cluster: LocalCluste
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await client.cancel("run", look=False)
-    assert (await client.result(follower)).status == "cancelled"
+    assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
 
@@ -368,7 +368,7 @@ async def test_a_waiting_run_that_somebody_else_has_ended_is_over_for_its_client
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
 
     async def empty(run_id: str) -> list[Command]:
         return []  # whoever ended the run has taken the command
@@ -377,7 +377,7 @@ async def test_a_waiting_run_that_somebody_else_has_ended_is_over_for_its_client
     assert await Ledger(client.store, limits=cluster.limits).cancel("run")
     if look:
         await client.link("run").call("look", ["run"])
-    assert (await client.result(follower)).status == "cancelled"
+    assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
 
@@ -393,8 +393,8 @@ async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other
     claims = [record for record, _ in await clusters[0].records("run") if isinstance(record, OwnerClaimed)]
     assert len(claims) <= 4
     await clients[0].decide("run", "approve", "draft", look=False)
-    for client, follower in zip(clients, followers, strict=True):
-        assert (await client.result(follower)).success
+    for client, subscriber in zip(clients, followers, strict=True):
+        assert (await client.result(subscriber)).success
     assert clusters[0].tally.count("draft") == 1
     await clusters[0].check("run")
 
@@ -547,9 +547,9 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     compiled = client.host([say("a")], budget=Budget(seconds=1_000))
     followers = []
     for n in range(2_000):
-        follower = client.follower(compiled, f"run{n}", Task("goal", id=f"run{n}"))
-        client.link(follower.run_id).follow(follower.following)
-        followers.append(follower)
+        subscriber = client.subscriber(compiled, f"run{n}", Task("goal", id=f"run{n}"))
+        client.link(subscriber.run_id).follow(subscriber.subscription)
+        followers.append(subscriber)
     for one in followers:
         assert (await client.result(one)).success
     actor = cluster.actor(cluster.coordinators[0])
@@ -568,4 +568,4 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")
     now["s"] = 61.0
     await until(lambda: len(actor.subscriptions) == 0, "the desk forgets")
-    assert not client.links[0]._following
+    assert not client.links[0]._subscriptions

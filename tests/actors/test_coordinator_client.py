@@ -14,7 +14,7 @@ import pytest
 
 from agentraft_ray import Step, Task
 from agentraft_ray.actors.rpc.client_messages import (
-    SHARD_FULL,
+    COORDINATOR_FULL,
     NotificationPage,
     Outcome,
     RunSubmission,
@@ -26,8 +26,8 @@ from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
-from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Following
-from agentraft_ray.cluster.deployment import shard_settings
+from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscription
+from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.runtime.engine import Environment
@@ -65,8 +65,8 @@ class Shard:
         return encode(NotificationPage(self.session, self.start, self.notifications))
 
 
-def following(run_id: str, *, listening: bool = False) -> Following:
-    return Following(RunSubmission(run_id, b"", None, listening), asyncio.get_running_loop().create_future())
+def subscription(run_id: str, *, listening: bool = False) -> Subscription:
+    return Subscription(RunSubmission(run_id, b"", None, listening), asyncio.get_running_loop().create_future())
 
 
 def link_to(shard: Shard, **words: Any) -> CoordinatorClient:
@@ -75,7 +75,7 @@ def link_to(shard: Shard, **words: Any) -> CoordinatorClient:
 
 async def test_what_was_taken_in_before_the_first_answer_of_another_session_is_submitted_again() -> None:
     shard = Shard()
-    link, run = link_to(shard), following("run")
+    link, run = link_to(shard), subscription("run")
     link.follow(run)
     await run.accepted
     shard.session = "two"
@@ -88,7 +88,7 @@ async def test_what_was_taken_in_before_the_first_answer_of_another_session_is_s
 async def test_only_a_shard_that_was_restarted_is_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
     shard = Shard()
     shard.session = "process1.1"
-    link, run = link_to(shard), following("run")
+    link, run = link_to(shard), subscription("run")
     link.follow(run)
     await run.accepted
     shard.session = "process1.2"  # this program had left for a moment
@@ -102,7 +102,7 @@ async def test_only_a_shard_that_was_restarted_is_said_to_be(caplog: pytest.LogC
 
 async def test_a_notice_that_comes_twice_is_taken_once() -> None:
     shard, heard = Shard(), []
-    link, run = link_to(shard), following("run")
+    link, run = link_to(shard), subscription("run")
     run.on_waiting = heard.append
     link.follow(run)
     shard.notifications = [Outcome("run", "waiting")]
@@ -118,10 +118,10 @@ async def test_a_full_shard_is_asked_again() -> None:
 
     def accept(one: RunSubmission) -> SubmissionAccepted:
         full["times"] -= 1
-        return SubmissionAccepted(one.run_id, True) if full["times"] < 0 else SubmissionAccepted(one.run_id, False, SHARD_FULL)
+        return SubmissionAccepted(one.run_id, True) if full["times"] < 0 else SubmissionAccepted(one.run_id, False, COORDINATOR_FULL)
 
     shard.accept = accept
-    link, run = link_to(shard), following("run")
+    link, run = link_to(shard), subscription("run")
     link.follow(run)
     assert (await run.accepted).created
     assert len(shard.submitted) == 4
@@ -130,7 +130,7 @@ async def test_a_full_shard_is_asked_again() -> None:
 
 async def test_one_of_two_that_follow_a_run_may_leave() -> None:
     shard = Shard()
-    link, one, other = link_to(shard), following("run"), following("run")
+    link, one, other = link_to(shard), subscription("run"), subscription("run")
     link.follow(one)
     link.follow(other)
     await one.accepted
@@ -143,7 +143,7 @@ async def test_one_of_two_that_follow_a_run_may_leave() -> None:
 
 async def test_who_listens_is_not_done_before_it_was_attached() -> None:
     shard, heard = Shard(), []
-    link, one, other = link_to(shard), following("run"), following("run", listening=True)
+    link, one, other = link_to(shard), subscription("run"), subscription("run", listening=True)
     other.on_attached, other.on_waiting = heard.append, heard.append
     link.follow(one)
     await one.accepted
@@ -161,7 +161,7 @@ async def test_who_listens_is_not_done_before_it_was_attached() -> None:
 
 async def test_who_listens_is_attached_anew_by_every_session() -> None:
     shard = Shard()
-    link, run = link_to(shard), following("run", listening=True)
+    link, run = link_to(shard), subscription("run", listening=True)
     link.follow(run)
     shard.notifications = [SubscriptionStarted("run", 3)]
     await until(lambda: run.is_attached, "it is attached")
@@ -177,7 +177,7 @@ async def test_who_listens_is_attached_anew_by_every_session() -> None:
 async def test_a_shard_that_stays_away_fails_its_runs() -> None:
     shard = Shard()
     shard.is_gone = True
-    link, run = link_to(shard, lost_s_max=0.01), following("run")
+    link, run = link_to(shard, lost_s_max=0.01), subscription("run")
     link.follow(run)
     with pytest.raises(StoreUnavailable, match="resumed on another cluster"):
         await run.accepted
@@ -188,7 +188,7 @@ async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
     shard = Shard()
     link = link_to(shard)
     for run_id in ("one", "two", "three"):
-        run = following(run_id)
+        run = subscription(run_id)
         link.follow(run)
         await run.accepted
         shard.notifications = [*shard.notifications, Outcome(run_id, "succeeded")]
@@ -197,7 +197,7 @@ async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
 
 
 async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing_more() -> None:
-    link, run, late = link_to(Shard()), following("run"), following("late")
+    link, run, late = link_to(Shard()), subscription("run"), subscription("late")
     link.follow(run)
     await run.accepted
     await link.close()
@@ -209,8 +209,8 @@ async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing
 
 def cluster_of(shard: Shard) -> Cluster:
     """What a program has of a cluster with one shard."""
-    cluster = Cluster(shard_settings(settings_of(workers=1)), None, owns_ray=False)
-    cluster._links = [link_to(shard)]
+    cluster = Cluster(coordinator_settings(settings_of(workers=1)), None, owns_ray=False)
+    cluster._coordinator_clients = [link_to(shard)]
     return cluster
 
 

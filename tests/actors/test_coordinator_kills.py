@@ -18,7 +18,7 @@ from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import AttemptFailed, OwnerClaimed
 from agentraft_ray.runtime.logs import RunLogs
-from agentraft_ray.runtime.observers import told_of
+from agentraft_ray.runtime.observers import announcements_of
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
@@ -62,7 +62,7 @@ async def logged_events(cluster: LocalCluster, client: Client, run_id: str) -> l
     """(position, n) of all that the log tells, by reading it."""
     found = []
     async for state, record in RunLogs(client.store, NoCipher()).replay(run_id):
-        found += [(one.position, one.n) for one in told_of(state, record)]
+        found += [(one.position, one.n) for one in announcements_of(state, record)]
     return found
 
 
@@ -91,8 +91,8 @@ async def test_events_come_once_and_in_order_and_starts_are_live(cluster: LocalC
 async def test_a_killed_coordinator_goes_on_and_no_event_is_missed_or_doubled(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), quick("b"), gates.step("c"), quick("d"), gates.step("e"), quick("f")])
-    follower = await client.submit(compiled, "run", listens=True)
-    result = asyncio.create_task(client.result(follower))
+    subscriber = await client.submit(compiled, "run", listens=True)
+    result = asyncio.create_task(client.result(subscriber))
     for held in ("c", "e"):
         await until(lambda held=held: cluster.tally.count(held) >= 1, held)  # type: ignore[misc]
         cluster.kill(SHARD)
@@ -124,12 +124,12 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
     compiled = client.host([quick("a"), gates.step("b", resources={"spot": 1}), quick("c")])
     group = names.group_of(None, None, {"spot": 1}, None)
     await client.links[0].call("configure", {group: [WORKER]}, [])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
     cluster.kill(SHARD)
     await until(lambda: cluster.tally.count("b") == 2, "b again, in a worker that the first life was told of")
     gates.of("b").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     await cluster.check("run")
 
 
@@ -181,13 +181,13 @@ async def test_a_coordinator_may_die_while_it_answers_a_client(cluster: LocalClu
 
 async def test_a_step_whose_worker_dies_runs_elsewhere_for_free(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
-    follower = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
+    subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3):
         await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
         cluster.kill(cluster.tally.ran[-1].life)
     await until(lambda: len(cluster.tally.ran) == 4, "the third re-dispatch")
     gates.of("a").set()
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert result.success
     assert result.steps[0].attempts == 1
     await cluster.check("run")
@@ -195,11 +195,11 @@ async def test_a_step_whose_worker_dies_runs_elsewhere_for_free(cluster: LocalCl
 
 async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
-    follower = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
+    subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3, 4):
         await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
         cluster.kill(cluster.tally.ran[-1].life)
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert result.error_kind == "MaxRetriesExceeded"
     assert len(cluster.tally.ran) == 4
     causes = [record.cause for record, _ in await cluster.records("run") if isinstance(record, AttemptFailed)]
@@ -210,7 +210,7 @@ async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalClust
 async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> None:
     cluster = await start(workers=4)
     client, gates = await cluster.client(), Gates()
-    follower = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
+    subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     await until(lambda: cluster.tally.ran, "the step")
     for name in cluster.workers:
         cluster.kill(name, again=False)
@@ -218,7 +218,7 @@ async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> Non
     for name in cluster.workers:
         cluster.begin(name)
     gates.of("a").set()
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert result.success
     assert result.steps[0].attempts == 1
     await cluster.check("run")
@@ -234,12 +234,12 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
         return VerificationResult.ok(verifier="judge")
 
     client = await cluster.client()
-    follower = await client.submit(client.host([quick("a")], CallableVerifier(judge)), "run")
+    subscriber = await client.submit(client.host([quick("a")], CallableVerifier(judge)), "run")
     await until(lambda: asked, "the verdict")
     cluster.kill(VERIFIER)
     await until(lambda: len(asked) == 2, "the verdict, once more")
     gate.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert cluster.tally.count("a") == 1
     await cluster.check("run")
 
@@ -261,11 +261,11 @@ async def test_appends_whose_connection_breaks_are_written_once(cluster: LocalCl
 async def test_runs_start_and_go_on_without_a_store_actor(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b"), "b")
     cluster.kill(STORE, again=False)
     gates.of("b").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert (await client.run(compiled, "later")).success
     cluster.begin(STORE)
     await cluster.check("run", "later")
@@ -287,11 +287,11 @@ async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(cl
 
 async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
-    follower = await client.submit(client.host([quick("a"), gates.step("b"), quick("c")]), "run")
+    subscriber = await client.submit(client.host([quick("a"), gates.step("b"), quick("c")]), "run")
     await until(lambda: cluster.tally.count("b"), "b")
     cluster.kill(names.breaker("local"))
     gates.of("b").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     await cluster.check("run")
 
 
@@ -312,8 +312,8 @@ async def test_another_shard_takes_over_from_one_that_stops_answering(start: Sta
             await asyncio.sleep(0.01)
     before = {run_id: await cluster.records(run_id) for run_id in its_runs}
     cluster.thaw(zombie)
-    for follower in followers:
-        assert (await client.result(follower)).success
+    for subscriber in followers:
+        assert (await client.result(subscriber)).success
     for run_id in its_runs:
         assert await cluster.records(run_id) == before[run_id], "a zombie changes nothing"
         assert_whole(client.events[run_id], await logged_events(cluster, client, run_id), run_id)
@@ -324,7 +324,7 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
-    follower = await client.submit(compiled, "run", listens=True)
+    subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.count("b") == 1, "b")
     zombie = cluster.freeze(SHARD)
     cluster.replaced(SHARD)
@@ -332,7 +332,7 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     cluster.thaw(zombie)
     await until(lambda: cluster.left == [SHARD], "the zombie's end")
     gates.of("b").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run", strict=False)
 
@@ -348,8 +348,8 @@ async def test_shards_whose_leases_all_end_with_the_store_actor_leave_each_other
     await asyncio.sleep(1.5)  # all leases have ended, and every shard has looked at those of the others many times
     cluster.thaw(store)
     gates.of("a").set()
-    for follower in followers:
-        assert (await client.result(follower)).success
+    for subscriber in followers:
+        assert (await client.result(subscriber)).success
     for run_id in runs:
         assert sum(isinstance(record, OwnerClaimed) for record, _ in await cluster.records(run_id)) == 1, run_id
     await cluster.check(*runs)
@@ -359,7 +359,7 @@ async def test_runs_that_were_taken_over_are_not_lost_with_the_shard_that_took_t
     cluster = await start(shards=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
     first = cluster.shard_of("run")
     second = next(name for name in cluster.coordinators if name != first)
@@ -370,7 +370,7 @@ async def test_runs_that_were_taken_over_are_not_lost_with_the_shard_that_took_t
     cluster.kill(second)
     await until(lambda: cluster.tally.count("b") == 3, "the run goes on")
     gates.of("b").set()
-    assert follower.run_id == "run"
+    assert subscriber.run_id == "run"
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.01)
     await cluster.check("run", strict=False)
@@ -410,14 +410,14 @@ async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_an
     living = await start(name="living", cluster_id="c1")
     other = await start(name="other", cluster_id="c2")
     client, gates = await living.client(), Gates()
-    follower = await client.submit(client.host([quick("a"), gates.step("b")]), "run")
+    subscriber = await client.submit(client.host([quick("a"), gates.step("b")]), "run")
     await until(lambda: living.tally.count("b") == 1, "b")
     assert await other.actor(other.coordinators[0]).resume_all() == 0
     living.hung.add((living.workers[0], "disown"))  # so that the restart takes its time
     living.kill(living.coordinators[0])
     await until(lambda: living.tally.count("b") == 2, "b again")
     gates.of("b").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert {record.owner[:3] for record, _ in await living.records("run") if isinstance(record, OwnerClaimed)} == {"c1."}
     await living.check("run")
 
@@ -435,8 +435,8 @@ async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_afte
     cluster.kill(SHARD)
     await until(lambda: cluster.tally.count("hold") == 2, "the holder runs again")
     gates.of("hold").set()
-    for follower in followers:
-        assert (await client.result(follower)).success
+    for subscriber in followers:
+        assert (await client.result(subscriber)).success
     await cluster.check("holder", *runs)
 
 
@@ -458,8 +458,8 @@ async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_aft
     await until(lambda: cluster.actor(holder)._jobs.queued, "some wait there")
     cluster.faults.lose_after[holder, "exchange"] = 1
     gates.of("other").set()
-    for follower in followers:
-        assert (await client.result(follower)).success
+    for subscriber in followers:
+        assert (await client.result(subscriber)).success
     gates.of("one").set()
     await until(lambda: not cluster.actor(holder)._jobs.busy, "it has nothing to do")
     await cluster.check("one", "other", *runs)
@@ -469,12 +469,12 @@ async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_for
     cluster: LocalCluster,
 ) -> None:
     client, gates, was_open = await cluster.client(), Gates(), []
-    follower = await client.submit(client.host([gates.step("a")]), "run")
+    subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
     cluster.faults.kill_at.append((WORKER, "disown", "after", lambda: was_open.append(cluster.actor(SHARD)._is_open)))
     cluster.kill(SHARD)
     gates.of("a").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert was_open == [False]
 
 
@@ -482,12 +482,12 @@ async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_clust
     limits = replace(LIMITS, lease_ttl_s=600.0)
     cluster = await start(cluster_id="c1", limits=limits)
     client, gates = await cluster.client(), Gates()
-    follower = await client.submit(client.host([gates.step("a")]), "run")
+    subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
     other = await start(cluster_id="c2", limits=limits)
     await other.actor(SHARD).resume_all()
     cluster.kill(SHARD)
     await until(lambda: cluster.tally.count("a") == 2, "a again: the lease of the last life is revoked")
     gates.of("a").set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     await cluster.check("run")

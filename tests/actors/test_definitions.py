@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.actors import hosting, pipelines
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.pipelines import LoadedProgram, Programs
+from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -72,35 +72,35 @@ def test_the_verifier_of_a_step_travels_with_its_pipeline() -> None:
 
 
 async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipelines, "PROGRAMS_MAX", 2)
-    hosted = Programs(InMemoryCheckpointStore())
+    monkeypatch.setattr(pipelines, "PIPELINES_MAX", 2)
+    loaded = LoadedPipelines(InMemoryCheckpointStore())
 
-    async def host(word: str) -> LoadedProgram:
-        program = await hosted.load(definition(saying(word)))
-        await hosted.keep(program)
-        return program
+    async def host(word: str) -> LoadedPipeline:
+        hosted = await loaded.load(definition(saying(word)))
+        await loaded.keep(hosted)
+        return hosted
 
     running = await host("running")
     plan, identities = running.plan, [(await host(word)).identity for word in ("one", "two")]
-    assert hosted.use(identities[0]) is not None
-    assert (await hosted.find(plan)).identity == identities[0]
+    assert loaded.use(identities[0]) is not None
+    assert (await loaded.find(plan)).identity == identities[0]
     identities.append((await host("three")).identity)
-    assert [hosted.definition(identity) is not None for identity in identities] == [True, False, True]
-    assert hosted.definition(running.identity) == running.definition
+    assert [loaded.definition(identity) is not None for identity in identities] == [True, False, True]
+    assert loaded.definition(running.identity) == running.definition
     with pytest.raises(FingerprintMismatch, match="travelled by value"):
-        await hosted.find(Plan(replace(plan.spec, name="another one")))
+        await loaded.find(Plan(replace(plan.spec, name="another one")))
 
 
 async def test_programs_that_carry_much_are_forgotten_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pipelines, "PROGRAMS_BYTES_MAX", 250_000)
-    hosted = Programs(InMemoryCheckpointStore())
+    monkeypatch.setattr(pipelines, "PIPELINES_BYTES_MAX", 250_000)
+    loaded = LoadedPipelines(InMemoryCheckpointStore())
     identities = []
     for letter in "abcd":
-        program = await hosted.load(definition(saying(letter * (300_000 if letter == "d" else 100_000))))
-        await hosted.keep(program)
-        identities.append(program.identity)
-        del program
-        known = [hosted.definition(identity) is not None for identity in identities]
+        hosted = await loaded.load(definition(saying(letter * (300_000 if letter == "d" else 100_000))))
+        await loaded.keep(hosted)
+        identities.append(hosted.identity)
+        del hosted
+        known = [loaded.definition(identity) is not None for identity in identities]
         assert known == {"a": [True], "b": [True, True], "c": [False, True, True], "d": [False, False, False, True]}[letter]
 
 

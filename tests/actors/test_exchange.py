@@ -15,14 +15,14 @@ def exchange(forgotten: list[Any] | None = None, **options: Any) -> LongPollServ
 
 async def test_replies_leave_at_once_and_all_together() -> None:
     here = exchange(hold_s=60)
-    outbox = here.of("a")
-    outbox.put(Returning(1))
-    outbox.put(Returning(2))
-    assert [reply.ticket for reply in await here.take(outbox)] == [1, 2]
-    waiting = asyncio.create_task(here.take(outbox))
+    client_queue = here.of("a")
+    client_queue.put(Returning(1))
+    client_queue.put(Returning(2))
+    assert [reply.ticket for reply in await here.take(client_queue)] == [1, 2]
+    waiting = asyncio.create_task(here.take(client_queue))
     await asyncio.sleep(0)
-    outbox.put(Returning(3))
-    outbox.put(Returning(4))
+    client_queue.put(Returning(3))
+    client_queue.put(Returning(4))
     assert [reply.ticket for reply in await waiting] == [3, 4]
 
 
@@ -46,15 +46,15 @@ async def test_a_newer_exchange_releases_the_older_one() -> None:
 
 async def test_an_exchange_that_is_cancelled_loses_no_reply() -> None:
     here = exchange(hold_s=60)
-    outbox = here.of("a")
-    waiting = asyncio.create_task(here.take(outbox))
+    client_queue = here.of("a")
+    waiting = asyncio.create_task(here.take(client_queue))
     await asyncio.sleep(0)
-    outbox.put(Returning(1))
+    client_queue.put(Returning(1))
     waiting.cancel()
     await asyncio.wait([waiting])
     assert waiting.cancelled()
-    assert not outbox.is_polled
-    assert [reply.ticket for reply in await here.take(outbox)] == [1]
+    assert not client_queue.is_polled
+    assert [reply.ticket for reply in await here.take(client_queue)] == [1]
 
 
 async def test_a_client_that_stays_away_is_forgotten_and_one_that_waits_is_not() -> None:
@@ -89,9 +89,9 @@ async def test_clients_are_swept_by_themselves() -> None:
 
 
 def test_cancellations_that_come_early_are_remembered_within_bounds() -> None:
-    outbox: ClientQueue[str] = ClientQueue("a")
+    client_queue: ClientQueue[str] = ClientQueue("a")
     for ticket in range(EARLY_CANCELS_MAX + 10):
-        outbox.note_early(ticket)
-    assert not outbox.was_cancelled(0)
-    assert outbox.was_cancelled(EARLY_CANCELS_MAX)
-    assert not outbox.was_cancelled(EARLY_CANCELS_MAX)
+        client_queue.note_early(ticket)
+    assert not client_queue.was_cancelled(0)
+    assert client_queue.was_cancelled(EARLY_CANCELS_MAX)
+    assert not client_queue.was_cancelled(EARLY_CANCELS_MAX)

@@ -13,7 +13,7 @@ from agentraft_ray import Step
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.cluster.autoscaler import Demand, Figures, Groups, GroupSize, resize
-from agentraft_ray.cluster.deployment import Deployment, shard_settings
+from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -294,7 +294,7 @@ async def test_whether_all_coordinators_have_heard_is_known(monkeypatch: pytest.
 
     monkeypatch.setattr(ray_calls, "RayPeer", Coordinator)
     settings = settings_of(name="d", shards=2, workers=1, control_here=False, metrics=False)
-    deployed = Deployment(settings, shard_settings(settings))
+    deployed = Deployment(settings, coordinator_settings(settings))
     assert not await deployed.tell({})
     lost.clear()
     assert await deployed.tell({})

@@ -58,13 +58,13 @@ class Agent:
 async def test_a_process_that_dies_between_calls_repeats_none(cluster: LocalCluster, victim: Callable[[LocalCluster], str]) -> None:
     agent = Agent()
     client = await cluster.client()
-    follower = await client.submit(client.host([Step("agent", agent.run, max_errors=0)]), "run")
+    subscriber = await client.submit(client.host([Step("agent", agent.run, max_errors=0)]), "run")
     for number in range(3):  # more workers in a row count as a failure of the step
         await until(lambda number=number: agent.held_at == [*range(number + 1)], f"call {number}")  # type: ignore[misc]
         if number == 2:
             agent.gate.set()
         cluster.kill(victim(cluster))
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert result.success, result.error
     agent.assert_made_once()
     await cluster.check("run")
@@ -96,10 +96,10 @@ async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_
         return len(await ctx.once("pay", agent.tool, "pay"))
 
     client = await cluster.client()
-    follower = await client.submit(client.host([Step("agent", pays)]), "run")
+    subscriber = await client.submit(client.host([Step("agent", pays)]), "run")
     await until(lambda: begun, "the step")
     stood = cluster.freeze(cluster.tally.ran[-1].life)
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     wakes.set()
     await until(lambda: "awake" in begun, "the first worker goes on")
     cluster.thaw(stood)
@@ -119,8 +119,8 @@ async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: 
 
     client = await cluster.client()
     compiled = client.host([Step("agent", asks)])
-    follower = await client.submit(compiled, "run", until_waiting=True)
-    assert (await client.result(follower)).waiting_for == ("answer:agent: Buy it?",)
+    subscriber = await client.submit(compiled, "run", until_waiting=True)
+    assert (await client.result(subscriber)).waiting_for == ("answer:agent: Buy it?",)
     assert cluster.actor(names.worker("local", "", 0))._figures()["running"] == 0
     cluster.kill(SHARD)
     assert await client.store.push_command("run", answer_command(await cluster.state("run"), "yes", "", "ann"))

@@ -52,7 +52,7 @@ async def test_runs_wait_for_their_provider_and_pay_once_each(start: Start, is_k
     tries = len(provider.refused)
     assert tries <= 2 * len(runs) + 6, "one run at a time tries for all"
     provider.is_away = False
-    for follower in followers:
-        assert (await client.result(follower)).success
+    for subscriber in followers:
+        assert (await client.result(subscriber)).success
     assert provider.paid == dict.fromkeys(runs, 1)
     await cluster.check(*runs)

@@ -15,7 +15,7 @@ from agentraft_ray.actors.remote_store import StoreSpec, open_store
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster.coordinator_client import Follower
+from agentraft_ray.cluster.coordinator_client import Subscriber
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
@@ -56,7 +56,7 @@ async def test_submitting_twice_is_submitting_once(cluster: LocalCluster) -> Non
     compiled = one.host([gated("a", gate)])
     followers = [await one.submit(compiled, "run"), await one.submit(compiled, "run"), await other.submit(compiled, "run")]
     gate.set()
-    results = [await who.result(follower) for who, follower in zip((one, one, other), followers, strict=True)]
+    results = [await who.result(subscriber) for who, subscriber in zip((one, one, other), followers, strict=True)]
     assert [result.output for result in results] == ["This is a."] * 3
     assert len(cluster.tally.ran) == 1
     await cluster.check("run")
@@ -77,12 +77,12 @@ async def test_a_run_that_has_finished_is_answered_from_its_log(cluster: LocalCl
 async def test_an_id_that_stands_for_another_task_is_refused_while_its_run_is_here(cluster: LocalCluster) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
-    follower = await client.submit(compiled, "run", "one task")
+    subscriber = await client.submit(compiled, "run", "one task")
     for who in (client, other):
         with pytest.raises(RunIdConflict, match="its goal differs"):
             await who.submit(compiled, "run", "another task")
     gate.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     await cluster.check("run")
 
 
@@ -134,14 +134,14 @@ async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(clus
 async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cluster: LocalCluster) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate), quick("c")])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b"), "b")
     answered = cluster.faults.held[SERVER, "append"] = asyncio.Event()
     gate.set()
     await until(lambda: cluster.actor(SHARD).scheduler.runs["run"].ready is not None, "the append of b")
     listening = await client.submit(compiled, "run", None, listens=True)
     answered.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert (await client.result(listening)).success
     positions = [event.position for event in client.events["run"] if event.position >= 0]
     assert positions == sorted(set(positions))
@@ -152,11 +152,11 @@ async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_mis
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     heard = cluster.faults.held[SHARD, "collect"] = asyncio.Event()
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.actor(SHARD).subscriptions.waiting, "the end of the run")
     listening = await client.submit(compiled, "run", None, listens=True)
     heard.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     assert (await client.result(listening)).success
     assert [event.position for event in client.events["run"] if event.position >= 0] == [0, 2, 3, 4]
 
@@ -164,17 +164,17 @@ async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_mis
 async def test_who_stops_to_follow_a_run_leaves_nothing_behind(cluster: LocalCluster) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate)])
-    following = asyncio.create_task(client.run(compiled, "run", listens=True))
+    subscription = asyncio.create_task(client.run(compiled, "run", listens=True))
     await until(lambda: cluster.tally.count("a"), "a")
-    following.cancel()
-    await asyncio.wait([following])
-    assert not client.link("run")._following
+    subscription.cancel()
+    await asyncio.wait([subscription])
+    assert not client.link("run")._subscriptions
     cluster.hung.add((SHARD, "submit"))
     submitting = asyncio.create_task(client.submit(compiled, "other"))
-    await until(lambda: client.link("other")._following, "it is submitted")
+    await until(lambda: client.link("other")._subscriptions, "it is submitted")
     submitting.cancel()
     await asyncio.wait([submitting])
-    assert not client.link("other")._following
+    assert not client.link("other")._subscriptions
 
 
 # --- definitions ------------------------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ async def test_pipelines_that_differ_in_their_code_alone_run_their_own(cluster: 
     await cluster.check("first", "second", "third")
 
 
-class Program:
+class HostedPipeline:
     """What `Cluster.go_on` needs of a cluster."""
 
     go_on, end = Cluster.go_on, Cluster.end
@@ -222,7 +222,7 @@ class Program:
         self._client = client
         self._link = client.link
 
-    async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, sink: None, *, until_waiting: bool) -> Follower:
+    async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, sink: None, *, until_waiting: bool) -> Subscriber:
         return await self._client.submit(compiled, run_id, task, until_waiting=until_waiting)
 
 
@@ -235,9 +235,9 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
     first, edited, own = (saying(word) for word in ("first", "edited", "own"))
     for run_id, compiled in (("run", first), ("other", edited)):
         await client.run(compiled, run_id, until_waiting=True)
-    programs = cluster.actor(SHARD).programs
-    cluster.faults.kill_at.append((SHARD, "register", "after", lambda: programs.use(edited.identity)))  # as a submission does
-    assert (await Program(client).go_on(own, "run", None)).status == "waiting"  # type: ignore[misc]
+    pipelines = cluster.actor(SHARD).pipelines
+    cluster.faults.kill_at.append((SHARD, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
+    assert (await HostedPipeline(client).go_on(own, "run", None)).status == "waiting"  # type: ignore[misc]
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
     await cluster.check("run")
@@ -249,7 +249,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     assert (await client.run(compiled, "run")).success
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    assert (await Program(client).go_on(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
+    assert (await HostedPipeline(client).go_on(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
     cluster.kill(SHARD)  # now nobody knows the pipeline, and nobody can say whether it loads
     assert (await client.run(compiled, "run", None)).output == "This is a."
 
@@ -264,10 +264,10 @@ async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_r
     compiled = by_value(quick("ask", needs_approval=True))
     await client.run(compiled, "run", until_waiting=True)
     await client.close()
-    follower = await other.submit(compiled, "run", None)
+    subscriber = await other.submit(compiled, "run", None)
     cluster.kill(SHARD)
     await other.decide("run", "approve", "ask")
-    assert (await other.result(follower)).output == "This is ask."
+    assert (await other.result(subscriber)).output == "This is ask."
 
 
 async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_not_too_late(
@@ -276,7 +276,7 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
     client, looked = await cluster.client(), asyncio.Event()
     compiled = by_value(quick("ask", needs_approval=True))
     await client.run(compiled, "run", until_waiting=True)
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     cluster.kill(SHARD)
     actor = cluster.actor(SHARD)
     document = actor.store.document
@@ -291,7 +291,7 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
     await until(lambda: getattr(actor.pending_runs.pending.get("run"), "program", None), "its client brings the pipeline")
     looked.set()
     await client.decide("run", "approve", "ask")
-    assert (await client.result(follower)).output == "This is ask."
+    assert (await client.result(subscriber)).output == "This is ask."
 
 
 async def test_a_pipeline_that_is_another_one_on_the_cluster_is_refused(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -425,12 +425,12 @@ async def test_a_coordinator_that_starts_before_its_store_waits_for_it(start: St
 async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: LocalCluster, spec: StoreSpec) -> None:
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), quick("b"), gated("c", gate)])
-    follower = await client.submit(compiled, "run", until_waiting=True)
+    subscriber = await client.submit(compiled, "run", until_waiting=True)
     await until(lambda: cluster.tally.count("c"), "c")
     reader = open_store(spec)
     await _rewind(reader, "run", 1)
     gate.set()
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert result.status == "waiting"
     assert result.waiting_for[0].startswith("rewound:")
     before = await cluster.records("run")
@@ -467,7 +467,7 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     compiled = clients[0].host([quick("ask", needs_approval=True), gated("work", gate)])
     await clients[0].run(compiled, "run", until_waiting=True)
     await clients[0].decide("run", "approve", "ask", look=False)
-    actor, followers = clusters[0].actor(SHARD), list[Follower]()
+    actor, followers = clusters[0].actor(SHARD), list[Subscriber]()
     fold = actor.pending_runs.logs.fold
 
     async def slow(run_id: str, *note: object) -> object:
@@ -482,8 +482,8 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     actor.pending_runs.restart("run")
     await until(lambda: "run" in actor.pending_runs.foreign or clusters[0].tally.count("work") > 1, "the first one goes on")
     gate.set()
-    for client, follower in zip(reversed(clients), followers, strict=True):
-        assert (await client.result(follower)).success
+    for client, subscriber in zip(reversed(clients), followers, strict=True):
+        assert (await client.result(subscriber)).success
     assert clusters[0].tally.count("work") == 1
     await clusters[0].check("run")
 
@@ -515,7 +515,7 @@ async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(clus
 
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate)])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b"), "b")
     reader = open_store(spec)
     pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://"))
@@ -523,7 +523,7 @@ async def test_a_run_whose_admission_a_failover_has_lost_is_submitted_again(clus
         server.delete(*reader.keys.run("run"))
     pool.disconnect()
     gate.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
 
 
 async def _rewind(reader: object, run_id: str, count: int, *, is_claimed: bool = True, is_open: bool = False) -> None:
@@ -651,7 +651,7 @@ async def test_a_client_that_vanished_is_forgotten_and_its_runs_go_on(start: Sta
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client("gone"), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await client.links[0].close()
     subscriptions = cluster.actor(SHARD).subscriptions
     assert len(subscriptions) == 1
@@ -661,7 +661,7 @@ async def test_a_client_that_vanished_is_forgotten_and_its_runs_go_on(start: Sta
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.005)
     assert subscriptions.waiting == 0
-    assert follower.run_id == "run"
+    assert subscriber.run_id == "run"
     await cluster.check("run")
 
 
@@ -670,7 +670,7 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
-    follower = await client.submit(compiled, "run", listens=True)
+    subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.ran, "a")
     cluster.hung.add((SHARD, "collect"))  # as if the program had been asleep
     link = client.links[0]
@@ -684,7 +684,7 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     link._listener.cancel()
     cluster.hung.clear()
     link._listener = asyncio.create_task(link._listen())
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     positions = [event.position for event in client.events["run"] if event.position >= 0]
     assert positions == sorted(set(positions))
 
@@ -693,7 +693,7 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.ran, "a")
     cluster.hung.add((STORE, "renew_lease"))
     actor = cluster.actor(SHARD)
@@ -703,4 +703,4 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
     assert cluster.tally.count("b") == 0
     actor.owner._renewed_at = asyncio.get_running_loop().time()  # it is renewed after all
     await until(lambda: cluster.tally.count("b") == 1, "b is sent when the lease is fresh")
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success

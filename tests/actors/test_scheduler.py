@@ -64,15 +64,15 @@ class Hosted:
         self.answered: set[int] = set()
 
 
-def run(program: Hosted, run_id: str) -> LiveRun:
+def run(hosted: Hosted, run_id: str) -> LiveRun:
     state = RunState(run_id)
     token = OwnerToken(1, "owner")
     for record in (
-        RunAdmitted(run_id, TASK, program.plan.spec, program.fingerprint, time.time()),
+        RunAdmitted(run_id, TASK, hosted.plan.spec, hosted.fingerprint, time.time()),
         OwnerClaimed(token.epoch, token.owner, time.time()),
     ):
         state.apply(record, encode_record(record))
-    return LiveRun(program, state, {}, InMemoryCheckpointStore(), NoCipher())  # type: ignore[arg-type]
+    return LiveRun(hosted, state, {}, InMemoryCheckpointStore(), NoCipher())  # type: ignore[arg-type]
 
 
 def scheduler_of(workers: Requests, judges: Requests | None = None, clock: Callable[[], float] = time.time) -> Scheduler[LiveRun]:
@@ -83,11 +83,11 @@ def scheduler_of(workers: Requests, judges: Requests | None = None, clock: Calla
 
 
 def test_two_runs_that_ask_the_breaker_under_the_same_number_get_an_answer_each() -> None:
-    program, workers = Hosted(), Requests()
+    hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     for run_id in ("one", "other"):
-        scheduler.adopt(run(program, run_id))
-    first, second = program.breakers.asked
+        scheduler.adopt(run(hosted, run_id))
+    first, second = hosted.breakers.asked
     assert first.call == second.call
     scheduler.permitted(PermitGranted(first.call, "permit 1"))
     assert [work.run_id for work in workers.sent] == ["one"]
@@ -97,22 +97,22 @@ def test_two_runs_that_ask_the_breaker_under_the_same_number_get_an_answer_each(
 
 
 def test_a_permit_for_a_run_that_is_gone_is_given_back() -> None:
-    program, workers = Hosted(), Requests()
+    hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
-    live = run(program, "run")
+    live = run(hosted, "run")
     scheduler.adopt(live)
     scheduler.drop(live)
-    scheduler.permitted(PermitGranted(program.breakers.asked[0].call, "permit"))
-    assert program.breakers.settled == [("permit", "released")]
+    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
+    assert hosted.breakers.settled == [("permit", "released")]
     assert not workers.sent
 
 
 def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None:
-    program, workers = Hosted(), Requests()
+    hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
-    live = run(program, "run")
+    live = run(hosted, "run")
     scheduler.adopt(live)
-    scheduler.permitted(PermitGranted(program.breakers.asked[0].call, "permit"))
+    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     assert len(workers.sent) == 1
     scheduler.drop(live)
     scheduler.executor.lost(workers.sent[:1])
@@ -120,54 +120,54 @@ def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None
     assert not scheduler.executor._open
 
 
-def let_wait(scheduler: Scheduler[LiveRun], program: Hosted, run_id: str, until: float) -> None:
+def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: float) -> None:
     """Take in a run that the breaker refuses, and write down that it waits."""
-    scheduler.adopt(run(program, run_id))
-    scheduler.permitted(PermitDenied(program.breakers.asked.pop().call, "run", until))
+    scheduler.adopt(run(hosted, run_id))
+    scheduler.permitted(PermitDenied(hosted.breakers.asked.pop().call, "run", until))
     taken = scheduler.take_appends(1)
     entry = taken[0][1]
     scheduler.appended(taken, [Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)])
 
 
 def test_a_run_that_breaks_is_given_up_and_the_others_go_on() -> None:
-    program, scheduler, broken = Hosted(), scheduler_of(Requests()), list[tuple[str, str]]()
+    hosted, scheduler, broken = Hosted(), scheduler_of(Requests()), list[tuple[str, str]]()
     scheduler.on_broken = lambda live, error: broken.append((live.run_id, str(error)))
     for run_id in ("damaged", "whole"):
-        let_wait(scheduler, program, run_id, time.time())
+        let_wait(scheduler, hosted, run_id, time.time())
     scheduler.runs["damaged"].machine = Damaged(scheduler.runs["damaged"].state)
     scheduler.tick()
-    assert len(program.breakers.asked) == 1
+    assert len(hosted.breakers.asked) == 1
     assert list(scheduler.runs) == ["whole"]
     assert broken == [("damaged", "record 7 cannot stand there")]
 
 
 def test_a_clock_that_is_set_back_delays_no_run_for_long() -> None:
-    program, now = Hosted(), [10_000.0]
+    hosted, now = Hosted(), [10_000.0]
     scheduler = scheduler_of(Requests(), clock=lambda: now[0])
-    let_wait(scheduler, program, "run", now[0] + 2.0)
+    let_wait(scheduler, hosted, "run", now[0] + 2.0)
     scheduler.tick()
     now[0] -= 3_600.0
     for _ in range(5):
         scheduler.tick()
         now[0] += 1.0
-    assert len(program.breakers.asked) == 1
+    assert len(hosted.breakers.asked) == 1
 
 
 def test_a_run_that_comes_while_the_shard_drains_is_put_aside() -> None:
-    program, workers = Hosted(), Requests()
+    hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     scheduler.drain()
-    scheduler.adopt(run(program, "run"))
-    assert not program.breakers.asked
+    scheduler.adopt(run(hosted, "run"))
+    assert not hosted.breakers.asked
     assert len(scheduler.appends) == 1
     assert scheduler.appends[0].state.parked == (Wait("drained"),)
 
 
 def test_a_verdict_that_was_called_off_is_not_asked_for_again_when_its_verifier_is_lost() -> None:
-    program, workers, judges = Hosted(CallableVerifier(lambda _: True)), Requests(), Requests()
+    hosted, workers, judges = Hosted(CallableVerifier(lambda _: True)), Requests(), Requests()
     scheduler = scheduler_of(workers, judges)
-    scheduler.adopt(run(program, "run"))
-    scheduler.permitted(PermitGranted(program.breakers.asked[0].call, "permit"))
+    scheduler.adopt(run(hosted, "run"))
+    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
     asked = workers.sent[0]
     scheduler.executor.replied([Answered(asked.ticket, StepReturned(asked.command.call, encode_output("x")))])
     assert len(judges.sent) == 1

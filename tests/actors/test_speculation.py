@@ -106,11 +106,11 @@ async def test_votes_are_held_by_one_worker(cluster: LocalCluster) -> None:
 async def test_a_worker_that_dies_ahead_loses_only_what_was_not_committed(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
-    follower = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
     cluster.kill(WORKER)
     held.gate.set()
-    assert (await client.result(follower)).output == STEPS
+    assert (await client.result(subscriber)).output == STEPS
     assert [cluster.tally.count(f"add[{n}]") for n in (7, 8, 12, 13)] == [1, 2, 2, 1]
     assert not [record for record, _ in await cluster.records("run") if isinstance(record, AttemptFailed)]
     await cluster.check("run")
@@ -118,24 +118,24 @@ async def test_a_worker_that_dies_ahead_loses_only_what_was_not_committed(start:
 
 async def test_a_coordinator_that_dies_while_steps_run_ahead_is_followed_by_one_that_runs_them_again(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(12)
-    follower = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
     cluster.kill(SHARD)
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs ahead again")
     held.gate.set()
-    assert (await client.result(follower)).output == STEPS
+    assert (await client.result(subscriber)).output == STEPS
     await cluster.check("run")
 
 
 async def test_a_coordinator_that_was_replaced_while_steps_ran_ahead_has_them_stopped(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
-    follower = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
     cluster.replaced(SHARD)  # the old one goes on as a zombie
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs ahead for the new one")
     held.gate.set()
-    assert (await client.result(follower)).output == STEPS
+    assert (await client.result(subscriber)).output == STEPS
     assert cluster.tally.count("add[13]") == 1  # the worker ended what the old one had asked for
     await cluster.check("run")
 
@@ -151,21 +151,21 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
         return await small(request)
 
     client = await cluster.client()
-    follower = await client.submit(client.host(counting(cluster), CallableVerifier(slow), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster), CallableVerifier(slow), speculate_max=7), "run")
     await until(lambda: asked == 8, "all verdicts are asked for at once")
     cluster.kill(VERIFIER)
     gate.set()
-    assert (await client.result(follower)).output == STEPS
+    assert (await client.result(subscriber)).output == STEPS
     assert len(cluster.tally.ran) == STEPS
     await cluster.check("run")
 
 
 async def test_cancelling_stops_what_runs_ahead(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(5)
-    follower = await client.submit(client.host(counting(cluster, held), speculate_max=STEPS), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=STEPS), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
     await client.cancel("run")
-    assert (await client.result(follower)).status == "cancelled"
+    assert (await client.result(subscriber)).status == "cancelled"
     await until(lambda: cluster.tally.ran[-1].is_over, "the step is stopped")
     assert cluster.tally.ran[-1].step == held.name
     await cluster.check("run", outcome="cancelled")

@@ -60,8 +60,8 @@ async def test_client_coordinator_worker_and_verifier_make_one_connected_trace(s
     client = await cluster.client()
     compiled = client.host([say("a", spans), say("b", spans)], CallableVerifier(judge))
     with spans.tracer.start_as_current_span("POST /v1/runs"):
-        follower = await client.submit(compiled, "run")
-    assert (await client.result(follower)).success
+        subscriber = await client.submit(compiled, "run")
+    assert (await client.result(subscriber)).success
     spans.check_one_trace()
     above = ["POST /v1/runs", "submit pipeline", RUN]
     attempt = [*above, "step a", "invoke_agent a"]
@@ -92,12 +92,12 @@ async def test_spans_of_many_runs_at_a_time_keep_apart(spans: Spans, cluster: Lo
 async def test_a_lost_worker_is_an_event_of_the_attempt_that_goes_on_elsewhere(spans: Spans, cluster: LocalCluster) -> None:
     gate = asyncio.Event()
     client = await cluster.client()
-    follower = await client.submit(client.host([held("a", gate)]), "run")
+    subscriber = await client.submit(client.host([held("a", gate)]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
     cluster.kill(cluster.tally.ran[0].life)
     await until(lambda: cluster.tally.count("a") == 2, "a again")
     gate.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     attempt = spans.one("invoke_agent a")
     assert [event.name for event in attempt.events] == ["worker_lost"]
     assert attempt.attributes["agentraft.result"] == "committed"
@@ -109,12 +109,12 @@ async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])
-    follower = await client.submit(compiled, "run")
+    subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
     cluster.kill(names.coordinator("local", 0))  # its open spans are lost with it
     await until(lambda: cluster.tally.count("b") == 2, "b again")
     gate.set()
-    assert (await client.result(follower)).success
+    assert (await client.result(subscriber)).success
     (after,) = spans.named(RUN)
     assert after.attributes["agentraft.run.epoch"] == 2
     (link,) = after.links

@@ -151,13 +151,13 @@ async def test_a_verdict_that_is_remembered_serves_the_next_run_and_is_free(clus
 @server
 async def test_a_verdict_whose_verifier_died_makes_the_cost_unknown(cluster: LocalCluster) -> None:
     client, model = await cluster.client(), Model(gate=asyncio.Event())
-    follower = await client.submit(client.host([step("a")], judge(model)), "run")
+    subscriber = await client.submit(client.host([step("a")], judge(model)), "run")
     await until(lambda: model.asked == 1, "the verdict")
     cluster.kill(names.verifier("local", 0))
     await until(lambda: model.asked == 2, "the verdict, once more")
     assert model.gate is not None
     model.gate.set()
-    result = await client.result(follower)
+    result = await client.result(subscriber)
     assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.11))
     await cluster.check("run")
 

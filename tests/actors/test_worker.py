@@ -403,10 +403,10 @@ async def test_the_work_of_a_client_that_stays_away_is_stopped() -> None:
     gate = Gate()
     async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01) as client:
         now = [0.0]
-        client.actor._exchange._clock = lambda: now[0]
+        client.actor._server._clock = lambda: now[0]
         await client.exchange(*(client.work() for _ in range(3)))
         now[0] = 61.0
-        client.actor._exchange.sweep()
+        client.actor._server.sweep()
         await until(lambda: gate.cancelled == 3, "its steps are cancelled")
         assert (await client.actor.stats())["clients"] == 0
         gate.opened.set()

@@ -152,7 +152,7 @@ async def test_every_primary_has_to_keep_the_durability(primaries: list[TestServ
 async def test_a_call_that_drops_connections_takes_none_from_another_one(primaries: list[TestServer]) -> None:
     store = store_on(primaries, timeout_s=5.0)
     pens = [await admitted(store) for _ in range(4)]
-    wire = (await store._calls.here()).wire
+    connections = (await store._calls.here()).connections
 
     async def use(pen: LogWriter) -> None:
         for number in range(8):
@@ -161,7 +161,7 @@ async def test_a_call_that_drops_connections_takes_none_from_another_one(primari
 
     users = [asyncio.create_task(use(pen)) for pen in pens]
     while not all(user.done() for user in users):
-        await wire.drop()
+        await connections.drop()
         await asyncio.sleep(0)
     await asyncio.gather(*users)
     await store.close()

@@ -88,7 +88,7 @@ async def test_a_server_that_stalls_past_the_timeout_gets_everything_once(server
 async def test_a_process_that_waits_for_its_store_says_so_once(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         waiting = StoreRetries("redis://away:1", 30.0, since=time.monotonic() - 3.0)
-        await waiting.bear(ConnectionLost("nobody listens"))
+        await waiting.wait_out(ConnectionLost("nobody listens"))
     assert [re.sub(r"\d+ s", "N s", one) for one in caplog.messages] == [
         "waiting for the store at redis://away:1, up to N s more: nobody listens"
     ]
@@ -342,7 +342,7 @@ def test_on_uvloop_connections_that_were_reset_while_idle_are_made_anew() -> Non
         store = RedisCheckpointStore(url)
         pen = await admitted(store)
         await store.read(pen.run_id)
-        pool = (await store._calls.here()).wire.client.connection_pool
+        pool = (await store._calls.here()).connections.client.connection_pool
         for call in (store.read(pen.run_id), pen.write(b"one")):
             for connection in (*pool._available_connections, *pool._in_use_connections):
                 if connection.is_connected:  # what the loop does when the peer resets a connection

@@ -442,7 +442,7 @@ async def test_a_finished_run_is_moved_in_the_index_of_a_server_that_was_started
 
 async def test_a_call_that_drops_connections_takes_none_from_another_one(store: RedisCheckpointStore) -> None:
     pens = [await admitted(store) for _ in range(8)]
-    wire = (await store._calls.here()).wire
+    connections = (await store._calls.here()).connections
 
     async def use(pen: LogWriter) -> None:
         for number in range(30):
@@ -451,7 +451,7 @@ async def test_a_call_that_drops_connections_takes_none_from_another_one(store: 
 
     users = [asyncio.create_task(use(pen)) for pen in pens]
     while not all(user.done() for user in users):
-        await wire.drop()
+        await connections.drop()
         await asyncio.sleep(0)
     await asyncio.gather(*users)
 
@@ -466,7 +466,7 @@ async def test_a_mistake_in_the_client_leaves_nobody_without_an_answer(
         raise AttributeError("no such thing")
 
     with monkeypatch.context() as patched:
-        patched.setattr((await store._calls.here()).wire, "exchange", fail)
+        patched.setattr((await store._calls.here()).connections, "exchange", fail)
         first, later = await asyncio.wait_for(asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5)
     assert [type(one) for one in (*first, *later)] == [StoreUnavailable] * 3
     assert len({id(one) for one in (*first, *later)}) == 3

@@ -38,7 +38,7 @@ class Gated:
         machine.persist(RunParked((reason,), 0.0))
         ready = machine.take_ready()
         assert ready is not None
-        await self.store.append(append_entry(run_id, ready, logs.seal))
+        await self.store.append(append_entry(run_id, ready, logs.cipher))
 
     async def waiting(self, run_id: str) -> None:
         while (await self.ledger.summary(run_id)).status != "waiting":
@@ -88,7 +88,7 @@ async def test_a_run_that_is_picked_up_is_left_as_it_is_until_what_it_waits_for_
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
         before = await gated.store.read("r")
-        handle = await other.pick_up("r")
+        handle = await other.recover("r")
         while not await other.look("r"):
             await asyncio.sleep(0.005)
         assert (await gated.store.read("r"))[: len(before)] == before
@@ -113,7 +113,7 @@ async def test_a_run_that_somebody_has_to_look_at_is_picked_up_without_going_on(
         await gated.park("r", reason)
         before = await gated.store.read("r")
         gated.store.metas = noting  # type: ignore[method-assign,assignment]
-        handle = await other.pick_up("r")
+        handle = await other.recover("r")
         await asked.wait()
         assert await gated.store.read("r") == before
         assert (await coordinator.resume("r")).waiting_for == ("approval:publish",)
@@ -126,7 +126,7 @@ async def test_a_run_that_somebody_has_resumed_by_hand_and_left_is_gone_on_with(
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
         await gated.park("r", "poisoned:claimed 4 times without progress")
-        await other.pick_up("r")
+        await other.recover("r")
         await gated.park("r", "drained")
         while (await gated.ledger.summary("r")).waiting_for != ("approval:publish",):
             await asyncio.sleep(0.005)
@@ -148,4 +148,4 @@ async def test_a_drained_run_that_is_picked_up_goes_on_at_once() -> None:
             await begun.wait()
         gated.calls.append(("", ""))
         async with wrap(pipeline, store=gated.store, limits=QUICK) as second:
-            assert (await (await second.pick_up("r")).result()).success
+            assert (await (await second.recover("r")).result()).success

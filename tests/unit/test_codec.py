@@ -393,38 +393,38 @@ DIGEST = b"d" * 32
 
 
 def test_a_plain_seal_changes_nothing() -> None:
-    seal: Cipher = NoCipher()
-    assert seal.open("r", 3, seal.seal("r", 3, b"x")) == b"x"
-    assert seal.open_blob("r", DIGEST, seal.seal_blob("r", DIGEST, b"x")) == b"x"
-    assert seal.blob_name(DIGEST) == DIGEST
-    assert seal.blob_names(DIGEST) == (DIGEST,)
+    cipher: Cipher = NoCipher()
+    assert cipher.decrypt("r", 3, cipher.encrypt("r", 3, b"x")) == b"x"
+    assert cipher.decrypt_blob("r", DIGEST, cipher.encrypt_blob("r", DIGEST, b"x")) == b"x"
+    assert cipher.blob_name(DIGEST) == DIGEST
+    assert cipher.blob_names(DIGEST) == (DIGEST,)
 
 
 @given(st.binary(max_size=200), st.integers(0, 2**40))
 @settings(max_examples=50, deadline=None)
 def test_sealed_bytes_open_to_what_was_sealed_and_hide_it(data: bytes, index: int) -> None:
-    seal: Cipher = EncryptingCipher(NEW)
-    sealed = seal.seal("run", index, data)
-    assert seal.open("run", index, sealed) == data
-    assert sealed != seal.seal("run", index, data)
+    cipher: Cipher = EncryptingCipher(NEW)
+    sealed = cipher.encrypt("run", index, data)
+    assert cipher.decrypt("run", index, sealed) == data
+    assert sealed != cipher.encrypt("run", index, data)
     assert len(data) < 4 or data not in sealed
 
 
 def test_sealed_bytes_open_in_their_own_place_only() -> None:
-    seal = EncryptingCipher(NEW)
-    record, blob = seal.seal("run", 5, b"secret"), seal.seal_blob("run", DIGEST, b"secret")
+    cipher = EncryptingCipher(NEW)
+    record, blob = cipher.encrypt("run", 5, b"secret"), cipher.encrypt_blob("run", DIGEST, b"secret")
     attempts = [
-        lambda: seal.open("run", 6, record),
-        lambda: seal.open("other", 5, record),
-        lambda: seal.open("run", 5, blob),
-        lambda: seal.open_blob("run", b"e" * 32, blob),
-        lambda: seal.open_blob("other", DIGEST, blob),
-        lambda: seal.open_blob("run", DIGEST, record),
-        lambda: seal.open("run", 5, b""),
-        lambda: seal.open("run", 5, b"plain bytes that nobody sealed at all, long enough"),
-        lambda: EncryptingCipher(OLD).open("run", 5, record),
-        lambda: NoCipher().open("run", 5, record),
-        lambda: NoCipher().open_blob("run", DIGEST, blob),
+        lambda: cipher.decrypt("run", 6, record),
+        lambda: cipher.decrypt("other", 5, record),
+        lambda: cipher.decrypt("run", 5, blob),
+        lambda: cipher.decrypt_blob("run", b"e" * 32, blob),
+        lambda: cipher.decrypt_blob("other", DIGEST, blob),
+        lambda: cipher.decrypt_blob("run", DIGEST, record),
+        lambda: cipher.decrypt("run", 5, b""),
+        lambda: cipher.decrypt("run", 5, b"plain bytes that nobody sealed at all, long enough"),
+        lambda: EncryptingCipher(OLD).decrypt("run", 5, record),
+        lambda: NoCipher().decrypt("run", 5, record),
+        lambda: NoCipher().decrypt_blob("run", DIGEST, blob),
     ]
     for attempt in attempts:
         with pytest.raises(LogCorrupted) as caught:
@@ -433,23 +433,23 @@ def test_sealed_bytes_open_in_their_own_place_only() -> None:
 
 
 def test_every_changed_bit_is_noticed() -> None:
-    seal = EncryptingCipher(NEW)
-    sealed = seal.seal("run", 0, b"ab")
+    cipher = EncryptingCipher(NEW)
+    sealed = cipher.encrypt("run", 0, b"ab")
     for position in range(len(sealed)):
         forged = bytearray(sealed)
         forged[position] ^= 1
         with pytest.raises(LogCorrupted):
-            seal.open("run", 0, bytes(forged))
+            cipher.decrypt("run", 0, bytes(forged))
 
 
 def test_after_a_change_of_keys_old_records_still_open_and_new_ones_use_the_new_key() -> None:
     old, both, new = EncryptingCipher(OLD), EncryptingCipher([NEW, OLD]), EncryptingCipher(NEW)
-    assert both.open("run", 0, old.seal("run", 0, b"x")) == b"x"
-    assert new.open("run", 0, both.seal("run", 0, b"x")) == b"x"
+    assert both.decrypt("run", 0, old.encrypt("run", 0, b"x")) == b"x"
+    assert new.decrypt("run", 0, both.encrypt("run", 0, b"x")) == b"x"
     assert both.blob_names(DIGEST) == (new.blob_name(DIGEST), old.blob_name(DIGEST))
     assert both.blob_name(DIGEST) == new.blob_name(DIGEST)
     with pytest.raises(LogCorrupted, match="key that was not given"):
-        new.open("run", 0, old.seal("run", 0, b"x"))
+        new.decrypt("run", 0, old.encrypt("run", 0, b"x"))
 
 
 def test_keys_that_share_a_key_id_are_both_tried() -> None:
@@ -457,17 +457,17 @@ def test_keys_that_share_a_key_id_are_both_tried() -> None:
     want = EncryptingCipher(first)._ids[0]
     second = next(key for key in (os.urandom(32) for _ in range(100_000)) if EncryptingCipher(key)._ids[0] == want)
     both = EncryptingCipher([first, second])
-    assert both.open("run", 0, EncryptingCipher(second).seal("run", 0, b"x")) == b"x"
+    assert both.decrypt("run", 0, EncryptingCipher(second).encrypt("run", 0, b"x")) == b"x"
 
 
 def test_keys_may_be_base64_text() -> None:
-    sealed = EncryptingCipher(NEW).seal("run", 0, b"x")
+    sealed = EncryptingCipher(NEW).encrypt("run", 0, b"x")
     for text in (
         base64.b64encode(NEW).decode(),
         base64.urlsafe_b64encode(NEW),
         base64.b64encode(NEW).decode().rstrip("=") + "\n",
     ):
-        assert EncryptingCipher(text).open("run", 0, sealed) == b"x"
+        assert EncryptingCipher(text).decrypt("run", 0, sealed) == b"x"
 
 
 @pytest.mark.parametrize("key", [b"", b"short", "not base64 !!", base64.b64encode(b"x" * 31), [], "é" * 32, b"\xff" * 33])

@@ -89,7 +89,7 @@ async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_ba
     before = Checkpoint("by-hand", 0, "first", "written without a key", 1)
     await store.save(before)
     await store.put_document("definition:old", b"plain")
-    store.own_seal = EncryptingCipher(KEY)
+    store.own_cipher = EncryptingCipher(KEY)
     after = Checkpoint("by-hand", 1, "second", "the merger", 1)
     await store.save(after)
     await store.put_document("definition:new", b"the merger")
@@ -99,7 +99,7 @@ async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_ba
     left = repr((store.table.documents, store._saved))
     assert "merger" not in left
     assert "definition:new" not in left
-    store.own_seal = EncryptingCipher([bytes(32), KEY])  # a new key in front of the old one
+    store.own_cipher = EncryptingCipher([bytes(32), KEY])  # a new key in front of the old one
     assert await store.document("definition:new") == b"the merger"
 
 

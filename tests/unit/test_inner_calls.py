@@ -533,7 +533,7 @@ async def test_a_thread_that_was_given_up_does_nothing_more() -> None:
 async def test_calls_of_encrypted_runs_can_be_read_by_nobody_without_the_key() -> None:
     desk = Desk()
     store = desk.store
-    store.own_seal = EncryptingCipher(bytes(32))
+    store.own_cipher = EncryptingCipher(bytes(32))
 
     async def agent(ctx: StepContext) -> str:
         await ctx.call(desk.fetch, "x", name="fetch")  # long enough for a blob

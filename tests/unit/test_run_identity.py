@@ -98,7 +98,7 @@ async def test_a_finished_run_is_answered_from_its_log_whatever_was_deployed_sin
     result = await coordinator(store, longer).run(TASK)
     assert (await coordinator(store, longer).resume("r")).output == result.output
     async with coordinator(store, longer) as server:
-        assert (await (await server.pick_up("r")).result()).output == result.output
+        assert (await (await server.recover("r")).result()).output == result.output
     assert (result.output, [step.output for step in result.steps]) == (Offer(10.0), [3, Offer(10.0)])
     changed = await coordinator(store, Pipeline([Step("quote", priced)])).run(TASK)
     assert (changed.status, changed.output) == ("succeeded", {"price": 10.0})
@@ -153,7 +153,7 @@ async def test_a_release_that_cannot_read_the_outputs_of_a_waiting_run_leaves_it
     await before.run(TASK)
     await before.approve("r", "mail")
     meta = await store.meta("r")
-    for call in (after.resume("r"), after.run(TASK), after.pick_up("r")):
+    for call in (after.resume("r"), after.run(TASK), after.recover("r")):
         with pytest.raises(FingerprintMismatch, match=r"'quote'.*Quote.*currency"):
             await call
     assert await store.meta("r") == meta

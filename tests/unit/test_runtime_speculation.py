@@ -219,14 +219,14 @@ async def test_a_run_ahead_that_is_called_off_books_all_that_it_has_spent() -> N
 
 
 async def test_a_drained_run_goes_on_from_its_last_commit() -> None:
-    under_way, let_go = asyncio.Event(), asyncio.Event()
+    under_way, drop_taken_over = asyncio.Event(), asyncio.Event()
     ran: Counter[str] = Counter()
 
     async def step(ctx: StepContext) -> int:
         ran[ctx.step_name] += 1
         if ctx.step_name == "add[12]":
             under_way.set()
-            await let_go.wait()
+            await drop_taken_over.wait()
         return before(ctx) + 1
 
     store = InMemoryCheckpointStore()
@@ -236,7 +236,7 @@ async def test_a_drained_run_goes_on_from_its_last_commit() -> None:
     work.cancel()
     with pytest.raises(asyncio.CancelledError):
         await work
-    let_go.set()
+    drop_taken_over.set()
     assert (await coordinator.resume("run")).output == STEPS
     assert all(count == (2 if 9 <= int(name[4:-1]) <= 12 else 1) for name, count in ran.items())
     await coordinator.close()
