@@ -86,8 +86,8 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
     async def documents(self) -> dict[str, bytes]:
         """See `RunStore.documents`. Without the key, those that are encrypted are not there."""
         found = await self._documents()
-        sealed = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
-        return found | dict(self._opened(*one) for one in sealed.items() if isinstance(self._cipher, EncryptingCipher))
+        encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
+        return found | dict(self._opened(*one) for one in encrypted.items() if isinstance(self._cipher, EncryptingCipher))
 
     @property
     def _cipher(self) -> Cipher:

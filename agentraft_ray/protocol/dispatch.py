@@ -198,7 +198,7 @@ def _draw(run: Run, attempt: Attempt, count: int) -> None:
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
-    short = run.policies.budget and budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    short = None if run.policies.budget is None else budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
     if short is not None:
         budget.fail(run, attempt.step, *short)
         return

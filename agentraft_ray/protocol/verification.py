@@ -56,7 +56,7 @@ def judge(run: Run, attempt: Attempt) -> None:
             -1,
             attempt.opinion,
             timeout_s,
-            run.policies.budget and budget.allowance(run, attempt),
+            None if run.policies.budget is None else budget.allowance(run, attempt),
             speculation.outputs(attempt) if attempt.speculation and not attempt.opinion else (),
         )
     )
