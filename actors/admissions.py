@@ -19,8 +19,7 @@ from agentraft_ray.actors.rpc.client_messages import (
 from agentraft_ray.checkpoint.base import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.runtime.differences import conflict
-from agentraft_ray.runtime.logs import PendingAdmission, is_same
+from agentraft_ray.runtime.logs import PendingAdmission, conflict, is_same
 
 __all__ = ["Admissions"]
 

@@ -16,15 +16,14 @@ import msgspec
 
 from agentraft_ray.actors.admissions import Admissions
 from agentraft_ray.actors.breaker.client import ClusterBreakers
+from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.failover import Failover
-from agentraft_ray.actors.notifications import Notifications
-from agentraft_ray.actors.pending_runs import OUTAGES, PendingRuns
+from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, PendingRuns
 from agentraft_ray.actors.pipelines import LiveRun, LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import RemoteExecutor
-from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.client_messages import RunSubmission
+from agentraft_ray.actors.rpc.client_messages import EventNotification, RunSubmission, outcome_of
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Loaded, Reply, StepRequest, VerdictRequest, decode, encode
 from agentraft_ray.actors.rpc.pool import Pool
@@ -35,13 +34,14 @@ from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.messages import CallStands, StepCalled
+from agentraft_ray.protocol.messages import Announce, CallStands, StepCalled
+from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.scheduler import AppendQueue, Scheduler
 from agentraft_ray.runtime.store_watcher import in_turn
 
-__all__ = ["CoordinatorActor", "CoordinatorSettings"]
+__all__ = ["CoordinatorActor", "CoordinatorSettings", "Notifications"]
 
 
 class LeaseWatch:
@@ -479,3 +479,54 @@ def _report(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
     tasks.discard(task)
     if not task.cancelled() and task.exception() is not None:
         _log.error("a task of the coordinator failed", exc_info=task.exception())
+
+
+class Notifications:
+    """Notifies the clients of a run. Tells `PendingRuns` when a run leaves, so that another one can start."""
+
+    def __init__(self, pending_runs: PendingRuns, subscriptions: Subscriptions) -> None:
+        self._pending_runs = pending_runs
+        self._subscriptions = subscriptions
+
+    def told(self, live: LiveRun, announce: Announce) -> None:
+        """An event of a run, for those who listen."""
+        if announce.type == ATTACHED:
+            self._pending_runs.attached(live, announce.detail)
+            return
+        told = EventNotification(live.run_id, announce)
+        for client in live.listeners:
+            self._subscriptions.put(client, told)
+
+    def finished(self, live: LiveRun) -> None:
+        """A run has ended, and its log records it."""
+        self._pending_runs.left(live)
+        if not live.clients:
+            return
+        last = live.state.plan.size - 1
+        near = live.outputs.at_hand((last,)) if live.state.committed == live.state.plan.size else {}
+        if near or live.state.finished is None or live.state.finished.outcome != "succeeded":
+            self._tell(live, near.get(last))
+        else:  # the output has left memory: it is read like that of any run that has finished
+            self._pending_runs.recover([live.run_id], dict.fromkeys(live.clients, False))
+
+    def waiting(self, live: LiveRun) -> None:
+        """A run waits for something that may take long, or was released."""
+        self._tell(live, None)
+        if live.is_gone:
+            self._pending_runs.left(live)
+        elif needs_people(live.state.parked or (), live.machine.wake_at):
+            self._pending_runs.rests(live)
+        elif live.machine.wake_at is None:
+            delay = live.hosted.compiled.limits.verifier_park_retry_s
+            asyncio.get_running_loop().call_later(delay, self._ask_again, live)
+
+    def _tell(self, live: LiveRun, output: bytes | None) -> None:
+        if live.clients:
+            outcome = outcome_of(live.state, output, live.machine.wake_at if live.state.finished is None else None)
+            for client in live.clients:
+                self._subscriptions.put(client, outcome)
+
+    def _ask_again(self, live: LiveRun) -> None:
+        """A run waits for a verifier: recover it to ask again."""
+        if not live.is_gone and live.state.parked is not None:
+            self._pending_runs.restart(live.run_id)

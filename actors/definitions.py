@@ -23,7 +23,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.protocol.plan import Plan, first_fingerprint_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.naming import import_object, path_of
+from agentraft_ray.runtime.import_paths import import_object, path_of
 from agentraft_ray.values.annotations import with_types
 from agentraft_ray.verifier.base import Verifier
 

@@ -11,7 +11,7 @@ import msgspec
 from ray.util import metrics as ray_metrics
 
 from agentraft_ray.actors.rpc.messages import decode
-from agentraft_ray.runtime.naming import import_object
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.telemetry.logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import FIGURES, Distribution, Meter, Metric, collect, collecting
 

@@ -28,12 +28,11 @@ from agentraft_ray.protocol.messages import Call, CallStands, InnerCall, Specula
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import ChildRuns
+from agentraft_ray.runtime.child_runs import ChildRuns, lenders
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.executor import SpeculativeSteps, StepRunner, executions_of
-from agentraft_ray.runtime.lending import lenders
-from agentraft_ray.runtime.naming import import_object
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.outputs import LoggedOutputs, LoggedRuns
 from agentraft_ray.runtime.sanitize import described, traceback_of
 from agentraft_ray.runtime.steps import RunningStep, StepThreads

@@ -25,9 +25,9 @@ from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.engine import Environment, LocalBreakers, Mirror
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import RunLogs
-from agentraft_ray.runtime.naming import import_object
 from agentraft_ray.runtime.observers import EventHook
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.steps import StepThreads
@@ -290,8 +290,8 @@ def _open_store(store: CheckpointStore | str | Path | None, durability: str | No
         if durability not in {None, "memory"}:
             raise InvalidConfig(f"durability={durability!r} needs a durable store: store='embedded' or a server's URL")
         return InMemoryCheckpointStore(limits=limits), None
-    from agentraft_ray.checkpoint.connect import redact  # noqa: PLC0415 - redis only where it is used
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis_url import redact  # noqa: PLC0415 - redis only where it is used
 
     wanted = durability or "fsync"
     if str(store) == "embedded":

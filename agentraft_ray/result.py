@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Literal
 
 from agentraft_ray import errors
-from agentraft_ray.checkpoint.as_json import output_as_json
+from agentraft_ray.checkpoint.codec import output_as_json
 from agentraft_ray.protocol.records import Wait
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 

@@ -10,8 +10,8 @@ from typing import Any
 
 import uvloop
 
+from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
-from agentraft_ray.actors.remote_store import ClusterStore
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.client_messages import RunSubmission
 from agentraft_ray.actors.rpc.lines import Peer

@@ -27,9 +27,9 @@ from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidCon
 from agentraft_ray.pipeline import Pipeline, Task, run_id_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.runtime.engine import Environment, LocalBreakers
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import RunLogs
-from agentraft_ray.runtime.naming import import_object
 from agentraft_ray.runtime.observers import EventHook
 from agentraft_ray.runtime.steps import StepThreads
 from agentraft_ray.verifier.base import Verifier

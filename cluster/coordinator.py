@@ -15,10 +15,10 @@ from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task, run_id_of
 from agentraft_ray.result import RunResult
+from agentraft_ray.runtime.child_runs import waits_for_run
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
 from agentraft_ray.runtime.engine import Environment
-from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.observers import EventHook, EventSink
 
 __all__ = ["ClusterCoordinator", "ClusterRun"]

@@ -19,9 +19,9 @@ from typing import Any, Protocol
 import msgspec
 
 from agentraft_ray.actors.breaker.messages import BreakerSettings
+from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.observing import Observing, RayMeter
-from agentraft_ray.actors.remote_store import StoreSpec
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import EngineState, decode, encode

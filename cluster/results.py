@@ -18,8 +18,8 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, Stor
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
+from agentraft_ray.runtime.child_runs import waits_for_run
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.lending import waits_for_run
 
 __all__ = ["Results"]
 

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from pydantic import Field, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
-from agentraft_ray.checkpoint.connect import redact
+from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Limits
 

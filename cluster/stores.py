@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray.actors.remote_store import StoreSpec, open_store
+from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster.settings import ClusterSettings, Setting, explain, made

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from redis.exceptions import NoScriptError, RedisError
 
-from agentraft_ray.checkpoint.connect import Barrier, Durability, connect, parse_url, verify_durability
 from agentraft_ray.checkpoint.connections import OwnServer, ServerConnections, StoreRetries, as_lost
 from agentraft_ray.checkpoint.group_commit import CommitTally, GroupCommit
+from agentraft_ray.checkpoint.redis_url import Barrier, Durability, connect, parse_url, verify_durability
 from agentraft_ray.checkpoint.scripts import INDEX, TRANSITION, Keys, sha1
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits

@@ -29,12 +29,12 @@ from agentraft_ray.checkpoint.base import (
     revoked,
 )
 from agentraft_ray.checkpoint.calls import LoopState, ServerAddress, ServerCalls
-from agentraft_ray.checkpoint.connect import parse_durability
 from agentraft_ray.checkpoint.connections import OwnServer, is_foreign_type, pack
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.group_commit import CommitTally, Write, one_write
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import inbox_full
+from agentraft_ray.checkpoint.redis_url import parse_durability
 from agentraft_ray.checkpoint.scripts import (
     DENIED,
     DOCUMENTS,

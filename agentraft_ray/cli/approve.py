@@ -167,7 +167,7 @@ def fork(
 async def _plan_here(store: RunStore, pipeline: str, verifier: str, settings: RunOptions, place: ClusterSettings) -> Plan:
     """The plan of a pipeline as its code is now. Record the import path in the store, for processes that resume the fork."""
     from agentraft_ray.cli.run import work_of  # noqa: PLC0415 - the runtime
-    from agentraft_ray.cluster.offers import keep, load_reference  # noqa: PLC0415
+    from agentraft_ray.cluster.pipeline_references import keep, load_reference  # noqa: PLC0415
 
     sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
     work = work_of(pipeline, verifier, settings, place, None)

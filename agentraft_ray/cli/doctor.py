@@ -82,7 +82,7 @@ def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, plac
 
 
 async def _measured(place: ClusterSettings, runs: int, steps: int, widths: tuple[int, ...]) -> dict[str, Any]:
-    from agentraft_ray.checkpoint.connect import redact  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis_url import redact  # noqa: PLC0415
     from agentraft_ray.cluster.stores import store_of  # noqa: PLC0415
 
     store = store_of(place.model_copy(update={"prefix": f"{place.prefix}-bench"}))

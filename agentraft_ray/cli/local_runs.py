@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import NamedTuple, Protocol, Self
 
 from agentraft_ray.api import coordinator_of
-from agentraft_ray.cluster.offers import PipelineReference, keep, load_reference, reference_of_run
+from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster.progress import ProgressLine, Tally
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import cipher_of, store_of

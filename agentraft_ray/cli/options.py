@@ -50,7 +50,7 @@ def store_options(command: Command) -> Command:
 
 
 def _refuse_password(url: str) -> None:
-    from agentraft_ray.checkpoint.connect import redact  # noqa: PLC0415
+    from agentraft_ray.checkpoint.redis_url import redact  # noqa: PLC0415
 
     if redact(url) != url:
         raise click.UsageError(
@@ -123,7 +123,7 @@ def run_options(command: Command) -> Command:
 
 
 def _run_settings(*, budget: Mapping[str, Any] | None = None, max_retries: int = 2, **words: Any) -> RunSettings:
-    from agentraft_ray.cluster.offers import budget_of  # noqa: PLC0415
+    from agentraft_ray.cluster.pipeline_references import budget_of  # noqa: PLC0415
     from agentraft_ray.limits import RetryPolicy  # noqa: PLC0415
     from agentraft_ray.runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray.checkpoint.as_json import output_as_json
+from agentraft_ray.checkpoint.codec import output_as_json
 from agentraft_ray.cli.options import RunOptions, budget_option, by_option, json_option, pair, run_options, store_options
 from agentraft_ray.cli.output import INTERRUPTED, Printer, clean, count, echo, exit_of, only_results_on_stdout, worst
 from agentraft_ray.cli.show import event_line
@@ -160,7 +160,7 @@ def retry(
       agentraft retry old-run --pipeline pipeline:pipeline
     """
     from agentraft_ray.cli.local_runs import RetryOptions  # noqa: PLC0415 - the runtime
-    from agentraft_ray.cluster.offers import budget_of  # noqa: PLC0415
+    from agentraft_ray.cluster.pipeline_references import budget_of  # noqa: PLC0415
 
     if verifier and not pipeline:
         raise click.UsageError("--verifier goes with --pipeline; else a run keeps the one that it started with")

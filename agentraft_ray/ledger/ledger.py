@@ -26,12 +26,20 @@ from agentraft_ray.ledger.views import STEPS_SHOWN_MAX, OutputView, RunPage, Run
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, command_event, end_unattended, push
+from agentraft_ray.runtime.commands import (
+    answer_command,
+    approval_command,
+    cancel_command,
+    command_event,
+    end_unattended,
+    is_undecided,
+    push,
+    reopen,
+)
 from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import RunLogs, is_partial
 from agentraft_ray.runtime.observers import logged_events
-from agentraft_ray.runtime.retry import is_undecided, reopen
 
 __all__ = ["Ledger"]
 

@@ -9,9 +9,8 @@ from typing import Any, Literal
 
 import msgspec
 
-from agentraft_ray.checkpoint.as_json import json_value
 from agentraft_ray.checkpoint.base import RunMeta
-from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.checkpoint.codec import decode_output, json_value
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 from agentraft_ray.ledger.subscriptions import RunFold, refuse_absent
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, plan_of
@@ -42,9 +41,9 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import RunResult, RunStatusName
+from agentraft_ray.runtime.commands import is_undecided
 from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.results import last_error, standing_of
-from agentraft_ray.runtime.retry import is_undecided
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [

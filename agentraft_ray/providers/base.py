@@ -14,9 +14,8 @@ from urllib.parse import urlsplit
 
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.outages import outage_of
+from agentraft_ray.outages import outage_of, retry_after_s
 from agentraft_ray.providers.models import ModelTraits, Thinking
-from agentraft_ray.retry_after import retry_after_s
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from agentraft_ray.outages import duration_s
 from agentraft_ray.providers.base import VERDICT_SCHEMA, Completion, ProviderConfig, StopReason, fault_of_raise, fault_of_status, read
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray.retry_after import duration_s
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["GeminiClient", "open_client"]

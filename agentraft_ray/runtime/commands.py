@@ -1,4 +1,4 @@
-"""Commands from outside in a run's inbox (approve, deny, answer, cancel), and ending a run without an owner."""
+"""Commands from outside: approve, deny, answer and cancel through the inbox of a run, and retry of a run that has failed."""
 
 from __future__ import annotations
 
@@ -10,18 +10,34 @@ import uuid
 from collections.abc import Callable, Iterable
 
 import msgspec
+from msgspec.structs import replace
 
-from agentraft_ray.checkpoint.base import AnswerKind, Command
+from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import Cipher
-from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunNotFound, StoreFull, StoreUnavailable
-from agentraft_ray.identity import OwnerToken, digest_of_parts
+from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreFull, StoreUnavailable
+from agentraft_ray.identity import OwnerToken, chain, digest_of_parts
+from agentraft_ray.limits import Budget
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CommandReceived
+from agentraft_ray.protocol.plan import BudgetSpec
+from agentraft_ray.protocol.records import RunReopened, encode_record
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.logs import RunLogs, append_entry
 from agentraft_ray.runtime.sanitize import plain_text
+from agentraft_ray.taxonomy import FREE
 
-__all__ = ["answer_command", "approval_command", "cancel_children", "cancel_command", "command_event", "end_unattended", "push"]
+__all__ = [
+    "answer_command",
+    "approval_command",
+    "cancel_children",
+    "cancel_command",
+    "command_event",
+    "end_unattended",
+    "is_undecided",
+    "push",
+    "reopen",
+]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -178,3 +194,62 @@ async def _take_commands(
         if tell is not None and isinstance(asked, Announce):
             tell(state, asked)
     return True
+
+
+_BY_CHARS_MAX = 200
+
+
+async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True) -> None:
+    """Have a failed or cancelled run wait to be driven again. Its committed steps stay; `anew`: those that failed get fresh retries.
+
+    What the run has spent counts on; a limit that `budget` gives replaces the run's, the others stay. Raises AgentRaftError for a run that
+    succeeded, runs or waits, RunNotFound, RunExpired.
+    """
+    while True:
+        state = await logs.fold(run_id)
+        _refuse_unfailed(state)
+        owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
+        record = RunReopened(
+            owner.epoch,
+            owner.owner,
+            time.time(),
+            state.to_begin_anew() if anew else (),
+            None if budget is None else _raised(state.plan.policies.budget, budget_spec(budget)),
+            plain_text(by, _BY_CHARS_MAX),
+        )
+        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
+        head = chain(state.head, stored)
+        entry = AppendEntry(run_id, owner, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)
+        answer = await logs.store.append(entry)
+        if answer.kind is AnswerKind.APPENDED:
+            return
+        if answer.kind is AnswerKind.FOREIGN:
+            raise logs.refuse_foreign(run_id)
+        if answer.kind is AnswerKind.FINISHED:  # all but the tombstone has expired just now
+            raise RunExpired(f"run {run_id!r} has expired; use a new run id to run it again", run_id=run_id, outcome="")
+
+
+def is_undecided(state: RunState, step: str) -> bool:
+    """Whether the run has failed because no one was asked about an output of the step, which can still be decided."""
+    index = state.plan.index_of(step)
+    error = None if state.finished is None else state.finished.error
+    return error is not None and error.kind == "OutputUndecided" and index in state.proposed
+
+
+def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
+    if present is None:
+        return given
+    names = ("attempts", "tokens", "usd", "seconds")
+    changed = {name: value for name in names if (value := getattr(given, name)) is not None}
+    return replace(present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve)
+
+
+def _refuse_unfailed(state: RunState) -> None:
+    run_id, finished = state.run_id, state.finished
+    if finished is None and state.parked is not None:
+        waits = "; ".join(map(str, state.parked))
+        raise AgentRaftError(f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id)
+    if finished is None:
+        raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)
+    if finished.outcome == "succeeded":
+        raise AgentRaftError(f"run {run_id} has succeeded; fork it to do a part of it again", run_id=run_id)

@@ -18,16 +18,15 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task, run_id_of
 from agentraft_ray.protocol.records import Wait, is_for_people, needs_operator
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, push
+from agentraft_ray.runtime.child_runs import waits_for_run
+from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, is_undecided, push, reopen
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.engine import Environment, LocalRuns
 from agentraft_ray.runtime.event_loop import lasting_loop
 from agentraft_ray.runtime.forking import fork
-from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.logs import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray.runtime.observers import EventHook, EventSink, logged_events
 from agentraft_ray.runtime.results import error_result
-from agentraft_ray.runtime.retry import is_undecided, reopen
 
 __all__ = ["Coordinator", "RunHandle"]
 

@@ -42,10 +42,9 @@ from agentraft_ray.runtime.active_run import LocalRun
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.commands import end_unattended
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
-from agentraft_ray.runtime.differences import changed_between
 from agentraft_ray.runtime.executor import LocalExecutor, StepRunner
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs
+from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs, changed_between
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record

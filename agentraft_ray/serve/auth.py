@@ -16,7 +16,7 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.ledger import Ledger
-from agentraft_ray.runtime.naming import import_object
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.serve.schemas import Refusal
 
 __all__ = ["SCOPES", "VISITOR", "Approval", "Approvers", "Principal", "Scope", "Tokens", "answer", "approve", "new_token", "read_tokens"]

@@ -15,7 +15,7 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
-from agentraft_ray.cluster.offers import budget_of
+from agentraft_ray.cluster.pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.ledger import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline

@@ -13,7 +13,7 @@ from typing import Literal, Protocol
 from agentraft_ray.api import coordinator_of
 from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.checkpoint.base import RunMeta, RunPlace
-from agentraft_ray.cluster.offers import PipelineReference, keep, load_reference
+from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import cipher_of, limits_of, store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 from pydantic_settings import SettingsConfigDict
 
-from agentraft_ray.cluster.offers import budget_of
+from agentraft_ray.cluster.pipeline_references import budget_of
 from agentraft_ray.cluster.settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnOpen, RetryPolicy, Undecided

@@ -12,9 +12,8 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from agentraft_ray.checkpoint.as_json import json_value
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.checkpoint.codec import decode_output, json_value
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, Task

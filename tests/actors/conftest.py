@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.actors.remote_store import StoreSpec
+from agentraft_ray.actors.checkpoint_store import StoreSpec
 from tests.actors.local_cluster import LIMITS, LocalCluster, running
 from tests.store.servers import TestServer, binaries
 from tests.store.servers import running as running_server

@@ -21,11 +21,10 @@ from redis.exceptions import ConnectionError as ConnectionLost
 from agentraft_ray import Event, Pipeline, RulesVerifier, RunResult, Step, Task, Verifier
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
-from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor
+from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, ClusterStore, StoreSpec, open_store
 from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettings
 from agentraft_ray.actors.definitions import Definition, load_compiled
 from agentraft_ray.actors.hosting import LongPollActor
-from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec, open_store
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.client_messages import RunSubmission
 from agentraft_ray.actors.rpc.lines import PeerLost

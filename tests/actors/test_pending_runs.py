@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from agentraft_ray import Pipeline, Step
+from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.definitions import Definition, definition_of, load_compiled
 from agentraft_ray.actors.pending_runs import PendingRun
-from agentraft_ray.actors.remote_store import StoreSpec, open_store
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster

@@ -7,9 +7,9 @@ import errno
 import msgspec
 import pytest
 
-from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor
-from agentraft_ray.actors.remote_store import (
+from agentraft_ray.actors.checkpoint_store import (
     CallResult,
+    CheckpointStoreActor,
     ErrorValue,
     StoreSpec,
     error_from,

@@ -22,7 +22,7 @@ from agentraft_ray import (
     VerificationResult,
     VerifyInput,
 )
-from agentraft_ray.cluster.offers import offer
+from agentraft_ray.cluster.pipeline_references import offer
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.serve.auth import Approval, new_token
 from agentraft_ray.serve.server import Address, serving

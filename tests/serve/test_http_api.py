@@ -27,7 +27,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.cluster.offers import offer
+from agentraft_ray.cluster.pipeline_references import offer
 from agentraft_ray.cluster.settings import made
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.identity import digest

@@ -7,8 +7,7 @@ import threading
 from collections import Counter
 from typing import Any
 
-from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor
-from agentraft_ray.actors.remote_store import StoreSpec
+from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, StoreSpec
 from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import encode
 

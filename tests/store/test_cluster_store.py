@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import redis
 
-from agentraft_ray.actors.remote_store import ClusterStore, StoreSpec
+from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.checkpoint import Answer, AnswerKind, Command, NewRun
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer

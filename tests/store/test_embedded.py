@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import redis
 
-from agentraft_ray.actors.remote_store import StoreSpec
+from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.checkpoint.places import default_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable

@@ -38,7 +38,6 @@ _LEAVES = frozenset(
         "tracebacks",
         "values",
         "outages",
-        "retry_after",
     }
 )
 _RUNTIME = _LEAVES | {"protocol", "providers", "verifier", "checkpoint", "breaker", "config", "events", "result", "telemetry"}
@@ -47,8 +46,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
     "errors": frozenset({"taxonomy"}),
     "tracebacks": frozenset(),
-    "retry_after": frozenset(),
-    "outages": frozenset({"taxonomy", "retry_after"}),
+    "outages": frozenset({"taxonomy"}),
     "identity": frozenset({"errors"}),
     "private_files": frozenset({"errors"}),
     "values": frozenset(),
