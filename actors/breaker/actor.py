@@ -292,8 +292,8 @@ class BreakerActor(ControlledActor):
         try:
             plain = _opened_document(data)
             self._after_generation = max(self._after_generation, plain["after_generation"])
-            for policy, breakers in plain["desks"]:
-                self._breakers_of(policy).restore(breakers, self._clock())
+            for policy, stored in plain["desks"]:
+                self._breakers_of(policy).restore(stored, self._clock())
         except (InvalidConfig, zlib.error, msgspec.MsgspecError, LookupError, TypeError, ValueError, AttributeError):
             _log.exception("the breakers start closed: the snapshot at %r cannot be read", self._settings.document)
             self._after_generation = max(self._after_generation, int(self._clock() * 1000))
@@ -340,8 +340,8 @@ class BreakerActor(ControlledActor):
         """All memory, or where that is too long only what has opened: a trip is never lost, a window of outcomes may be."""
         data = b""
         for lean in (False, True):
-            desks = [(policy, breakers.snapshot(lean=lean)) for policy, breakers in self._by_policy.items()]
-            plain = {"version": _SNAPSHOT_VERSION, "after_generation": self._after_generation, "desks": desks}
+            policies = [(policy, breakers.snapshot(lean=lean)) for policy, breakers in self._by_policy.items()]
+            plain = {"version": _SNAPSHOT_VERSION, "after_generation": self._after_generation, "desks": policies}
             data = zlib.compress(encode(plain), level=1)  # ids of attempts that begin alike: a tenth is left of them
             if len(data) <= self._settings.document_bytes_max:
                 break
@@ -367,11 +367,11 @@ class BreakerActor(ControlledActor):
         self._writer = asyncio.get_running_loop().create_task(self._write(self._changes, even_unchanged=True))
 
     def _figures(self) -> Figures:
-        desks = list(self._by_policy.values())
+        policies = list(self._by_policy.values())
         return {
             **self._counts,
-            "policies": len(desks),
-            "scopes_open": sum(not scope.startswith(SCOPE) for breakers in desks for scope in breakers.open),
+            "policies": len(policies),
+            "scopes_open": sum(not scope.startswith(SCOPE) for breakers in policies for scope in breakers.open),
             "restored": int(self._restored),
             "unwritten": self._changes - self._written if self._open_store is not None else 0,
         }

@@ -49,6 +49,10 @@ async def test_a_step_on_a_cluster(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([Step("greet", greet)])
     assert (await client.run(compiled, "first")).success
-    with traced() as files:
-        assert (await client.run(compiled, "second")).success
+    seen = []
+    for number in range(5):
+        with traced() as files:
+            assert (await client.run(compiled, f"run{number}")).success
+        seen.append(files)
+    files = set.intersection(*seen)  # without heartbeats and reports, which come with time and not with a step
     assert len(files) <= ON_A_CLUSTER, sorted(files)

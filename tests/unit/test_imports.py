@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -72,3 +73,8 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     assert "agentraft_ray.runtime.steps" in loaded
     assert not [name for name in ("rules", "grounding", "llm", "entailment") if f"agentraft_ray.verifier.{name}'" in loaded]
+
+
+def test_no_two_classes_have_one_name() -> None:
+    classes = [node for file in modules().values() for node in ast.parse(file.read_text()).body if isinstance(node, ast.ClassDef)]
+    assert [name for name, count in Counter(node.name for node in classes).items() if count > 1] == []
