@@ -213,14 +213,14 @@ async def test_pipelines_that_differ_in_their_code_alone_run_their_own(cluster: 
     await cluster.check("first", "second", "third")
 
 
-class HostedPipeline:
+class UserProgram:
     """What `Cluster.go_on` needs of a cluster."""
 
     go_on, end = Cluster.go_on, Cluster.end
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._link = client.link
+        self._client_for = client.link
 
     async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, sink: None, *, until_waiting: bool) -> Subscriber:
         return await self._client.submit(compiled, run_id, task, until_waiting=until_waiting)
@@ -237,7 +237,7 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
         await client.run(compiled, run_id, until_waiting=True)
     pipelines = cluster.actor(SHARD).pipelines
     cluster.faults.kill_at.append((SHARD, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
-    assert (await HostedPipeline(client).go_on(own, "run", None)).status == "waiting"  # type: ignore[misc]
+    assert (await UserProgram(client).go_on(own, "run", None)).status == "waiting"  # type: ignore[misc]
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
     await cluster.check("run")
@@ -249,7 +249,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     assert (await client.run(compiled, "run")).success
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    assert (await HostedPipeline(client).go_on(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
+    assert (await UserProgram(client).go_on(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
     cluster.kill(SHARD)  # now nobody knows the pipeline, and nobody can say whether it loads
     assert (await client.run(compiled, "run", None)).output == "This is a."
 
@@ -288,7 +288,7 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
         return found
 
     monkeypatch.setattr(actor.store, "document", slow)
-    await until(lambda: getattr(actor.pending_runs.pending.get("run"), "program", None), "its client brings the pipeline")
+    await until(lambda: getattr(actor.pending_runs.pending.get("run"), "hosted", None), "its client brings the pipeline")
     looked.set()
     await client.decide("run", "approve", "ask")
     assert (await client.result(subscriber)).output == "This is ask."
