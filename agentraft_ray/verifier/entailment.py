@@ -44,6 +44,7 @@ DOUBT_OVER = 0.5
 
 _TOKENS_MAX = 512
 _GIVEN_CHARS_MAX = 1_200  # what a claim is compared with; of longer sources the passages that have most to do with it
+_NEAREST_CHARS_MAX = 130  # a sentence or two, for a second look
 _UNTOLD, _UNTOLD_STATEMENT = 0.25, 0.6  # how wrong is what its source tells neither way
 _BATCH = 16
 _KNOWN_MAX = 4_096  # readings that are kept, of 6 KB each
@@ -52,6 +53,7 @@ _QUOTED_CHARS_MAX = 160
 _WORD = re.compile(r"[^\W_]+(?:[.,:-][^\W_]+)*")
 _SENTENCE_ENDS = re.compile(r"(?<=[.!?])(?<!\b\w\.)(?<!\b[A-Z]\w\.)(?<!\b[A-Z]\w\w\.)\s+(?=[^\Wa-z]|\d)|(?<=[。！？])")
 _LINE_BEGINS = re.compile(r"^\s*(?:[-*•>#]+|\d{1,2}[.)])\s+")
+_ITEM = re.compile(r"\s*[-*•]\s+\w")
 _MARKUP = re.compile(r"</?\w[^<>]*>|\*\*|__|`")
 _CELLS = re.compile(r"\s*\|\s*|\t|;|,(?! )")
 _NO_STATEMENT = re.compile(  # a label, which the step may have found itself; thanks and requests
@@ -173,9 +175,12 @@ def claims(output: Any) -> list[str]:
     data = structured(output)
     if not isinstance(data, str):
         return [_field(place, leaf) for place, leaf in leaves(data) if leaf is not None] or [render(output)]
-    lines = [_LINE_BEGINS.sub("", line).strip(" *_") for line in _rows_named([_MARKUP.sub(" ", line) for line in data.splitlines()])]
-    found = [piece.strip() for line in lines for piece in _SENTENCE_ENDS.split(line) if piece]
-    return [piece for piece in found if _says_something(piece)] or [data.strip()]
+    found: list[str] = []
+    for line in _rows_named([_MARKUP.sub(" ", line) for line in data.splitlines()]):
+        pieces = [piece.strip() for piece in _SENTENCE_ENDS.split(_LINE_BEGINS.sub("", line).strip(" *_")) if piece]
+        is_item = len(pieces) == 1 and _ITEM.match(line) and not pieces[0].endswith((",", ":"))  # however short, a list claims it
+        found += pieces if is_item else filter(_says_something, pieces)
+    return found or [data.strip()]
 
 
 def _rows_named(lines: Sequence[str]) -> list[str]:
@@ -277,6 +282,11 @@ def worst_claim(model: ModelName, request: VerifyInput) -> Finding:
     spelled = spellings(given)
     said = [as_given(claim, spelled) for claim in found]
     readings = model.read([(passages(given, claim), claim) for claim in said])
+    # The model overlooks terse notes among others. Only what they confirm counts: without the rest they seem to contradict much.
+    untold = [at for at, reading in enumerate(readings) if reading.contradicted < 0.5 < _wrong(found[at], reading)]
+    for at, again in zip(untold, model.read([(passages(given, said[at], _NEAREST_CHARS_MAX), said[at]) for at in untold]), strict=True):
+        if again.entailed > 0.5:
+            readings[at] = again
     wrong = [_wrong(claim, reading) for claim, reading in zip(found, readings, strict=True)]
     worst = max(range(len(found)), key=wrong.__getitem__)
     claim = found[worst] if len(found[worst]) <= _QUOTED_CHARS_MAX else f"{found[worst][:_QUOTED_CHARS_MAX]} ..."
@@ -290,7 +300,7 @@ def hint_about(claim: str) -> str:
 
 def _wrong(claim: str, reading: Reading) -> float:
     """How likely a claim is wrong."""
-    untold = _UNTOLD if _NO_STATEMENT.match(claim) else _UNTOLD_STATEMENT
+    untold = _UNTOLD if all(_NO_STATEMENT.match(clause) for clause in claim.split("; ")) else _UNTOLD_STATEMENT
     return reading.contradicted + untold * max(0.0, 1.0 - reading.entailed - reading.contradicted)
 
 

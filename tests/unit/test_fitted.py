@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
 from agentraft_ray.verifier.calibration.cases import write_cases
-from agentraft_ray.verifier.entailment import as_given, claims, passages, spellings
+from agentraft_ray.verifier.entailment import ModelName, Reading, as_given, claims, passages, spellings, worst_claim
 from agentraft_ray.verifier.fitted import Head, Heads
 
 
@@ -53,6 +55,7 @@ def test_an_output_is_taken_apart_into_what_can_be_false() -> None:
     ]
     assert claims('{"customer": {"first_name": "Ann"}, "lines": [{"eur": 3}, {"eur": null}]}') == ["first name: Ann", "eur: 3"]
     assert claims("Oslo") == ["Oslo"]
+    assert claims("To buy:\n- gas for the cooker\n- pots\n- Also:") == ["gas for the cooker", "pots"]
     assert claims("Your booking 7741. We look forward to it.") == ["Your booking 7741.", "We look forward to it."]
     assert claims("| item | price |\n|---|---|\n| desk | 249 |") == claims("item,price\ndesk,249") == ["item: desk, price: 249"]
     assert claims("<ul><li><b>Desk</b>: 249</li></ul>") == ["Desk : 249"]
@@ -79,3 +82,26 @@ def test_of_long_sources_a_claim_is_shown_what_it_is_about() -> None:
     assert lines[250] in shown
     assert len(shown) <= 400
     assert passages("short", "anything") == "short"
+
+
+@pytest.mark.parametrize(
+    ("output", "among_all", "alone", "is_doubted"),
+    [
+        ("Room 7 is let to firm 217.", (0.0, 0.0), (0.9, 0.0), False),
+        ("Room 7 is let to firm 217.", (0.0, 0.0), (0.0, 0.0), True),
+        ("Room 7 is let to firm 217.", (0.0, 0.9), (0.9, 0.0), True),
+        ("Please leave room 7.", (0.0, 0.0), (0.0, 0.0), False),
+        ("Please leave room 7; otherwise we will sue.", (0.0, 0.0), (0.0, 0.0), True),
+    ],
+)
+def test_a_statement_that_no_source_tells_is_doubted_unless_the_nearest_passage_confirms_it(
+    monkeypatch: pytest.MonkeyPatch, output: str, among_all: tuple[float, float], alone: tuple[float, float], is_doubted: bool
+) -> None:
+    rooms = "\n".join(f"Room {number} is rented to firm {number * 31}." for number in range(20))
+
+    def read(_: ModelName, pairs: Sequence[tuple[str, str]]) -> list[Reading]:
+        return [Reading(*(among_all if rooms in given else alone), np.zeros(1)) for given, _ in pairs]
+
+    monkeypatch.setattr(ModelName, "read", read)
+    found = worst_claim(ModelName("any"), LabelledCase.of(output, inputs={"rooms": rooms}).request)
+    assert (found.wrong > 0.5) is is_doubted
