@@ -19,13 +19,13 @@ from benchmarks.figures_file import write_figures
 from benchmarks.terminal import heading, table
 from benchmarks.verifiers.hosted import model_server, package_alone, verifier_of
 from benchmarks.verifiers.load import Load, load_of
-from benchmarks.verifiers.quality import Judged, judged, table_of, values, words
+from benchmarks.verifiers.quality import Judged, judged, table_of, table_of_twins, values, words
 
 __all__ = ["main", "text_of"]
 
 _PROVIDERS = ("openai", "anthropic", "bedrock", "gemini")
 _IN_FLIGHT = (1, 16, 256)
-_PAIRS, _QUICK_PAIRS = 40, 4
+_PAIRS, _QUICK_PAIRS = (40, 60), (4, 4)  # with a wrong value; with a wrong statement: those that no judge was made with
 _FLOOR = "openai's package alone"
 
 
@@ -51,10 +51,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             from benchmarks.verifiers.fitted import fitted_figures  # noqa: PLC0415 - needs torch
 
             figures = found = fitted_figures(1 if options.quick else 8)
-            print(heading("Judges fitted to a few labels", "Mean AUROC over six tasks, on requests that they were not fitted to."))
-            print(table(("labels", "AUROC", "no judge", "seconds a fit"), [one.row for one in found]))
+            print(heading("Judges fitted to a few labels", "Mean AUROC, on requests that they were not fitted to."))
+            print(table(("", "labels", "AUROC", "no judge", "seconds a fit"), [one.row for one in found]))
         else:
-            figures = _judges([verifier_at(path) for path in options.verifier], _QUICK_PAIRS if options.quick else _PAIRS)
+            figures = _judges([verifier_at(path) for path in options.verifier], *(_QUICK_PAIRS if options.quick else _PAIRS))
     except (AgentRaftError, RuntimeError) as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return 1
@@ -62,9 +62,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return 0
 
 
-def _judges(others: Sequence[Verifier], pairs_max: int) -> list[Judged]:
+def _judges(others: Sequence[Verifier], values_max: int, words_max: int) -> list[Judged]:
     """The judges that need no account, and those that were named, all on the same outputs."""
-    of_values, of_words = values(pairs_max), words(pairs_max)
+    of_values, of_words = values(values_max), words(words_max)
     judges = [RulesVerifier(), GroundingVerifier(), *([] if missing_packages() else [EntailmentVerifier()]), *others]
     found = []
     for judge in judges:
@@ -77,6 +77,8 @@ def _judges(others: Sequence[Verifier], pairs_max: int) -> list[Judged]:
     )
     print(heading("What judges catch", what))
     print(table_of(found))
+    print(heading("Wrong statements alone", "No judge was made with these documents. In brackets: 95% intervals."))
+    print(table_of_twins(found))
     return found
 
 

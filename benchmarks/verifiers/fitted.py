@@ -1,4 +1,4 @@
-"""How good are judges that are fitted to a few labels? On answers of a small agent to six tasks that nothing was made for."""
+"""How good are judges that are fitted to a few labels? On answers of small models to six short tasks, and to questions on documents."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from agentraft_ray.verifier.fitted import Head, right_shares
 
 __all__ = ["Fitted", "fitted_figures"]
 
-_CASES = Path(__file__).resolve().parents[1] / "data" / "verifier_test_canaries.jsonl.gz"
+_DATA = Path(__file__).resolve().parents[1] / "data"
 _LABELS = (10, 40)  # of each kind
 _CHANCE = 0.5
 
@@ -30,6 +30,7 @@ class Fitted(msgspec.Struct, frozen=True):
     """Judges fitted to at most `labels` right and as many wrong outputs, over all tasks and splits; a step without one counts as chance.
     `seconds` = of processor time for the slowest fit, its readings included."""
 
+    outputs: str
     labels: int
     auroc: float
     by_task: dict[str, float]
@@ -39,21 +40,44 @@ class Fitted(msgspec.Struct, frozen=True):
 
     @property
     def row(self) -> tuple[str, ...]:
-        return f"{self.labels} + {self.labels}", f"{self.auroc:.3f}", f"{self.without_judge} of {self.fits}", f"{self.seconds:.1f}"
+        refused = f"{self.without_judge} of {self.fits}"
+        return self.outputs, f"{self.labels} + {self.labels}", f"{self.auroc:.3f}", refused, f"{self.seconds:.1f}"
 
 
 def fitted_figures(splits: int) -> list[Fitted]:
     """Labels from half of each task's requests, tested on the other half; the mean of so many splits."""
+    sets = {"six short tasks": _short_tasks(), "questions on documents": _questions_on_documents()}
+    return [_figures(outputs, tasks, labels, splits) for outputs, tasks in sets.items() for labels in _LABELS]
+
+
+def _short_tasks() -> dict[str, list[LabelledCase]]:
     tasks: dict[str, list[LabelledCase]] = defaultdict(list)
-    with gzip.open(_CASES, "rt", encoding="utf-8") as lines:
+    with gzip.open(_DATA / "verifier_test_canaries.jsonl.gz", "rt", encoding="utf-8") as lines:
         for one in map(json.loads, lines):
             label = "NONE" if one["truth"] == "PASS" else one["truth"]
             case = LabelledCase.of(one["output"], label, step=one["family"], inputs={"request": one["request"]}, group=one["request"])
             tasks[one["family"]].append(case)
-    return [_figures(tasks, labels, splits) for labels in _LABELS]
+    return tasks
 
 
-def _figures(tasks: dict[str, list[LabelledCase]], labels: int, splits: int) -> Fitted:
+def _questions_on_documents() -> dict[str, list[LabelledCase]]:
+    """One step. All questions on a document are one group, so that no judge is tested on a document that it was fitted to."""
+    documents = {one["id"]: one["sources"] for one in json.loads((_DATA / "twins.json").read_text(encoding="utf-8"))}
+    cases = [
+        LabelledCase.of(
+            one["answer"],
+            "NONE" if one["is_right"] else "CONTRADICTION",
+            goal=one["question"],
+            step="answer",
+            inputs={"document": documents[one["document"]]},
+            group=one["document"],
+        )
+        for one in map(json.loads, (_DATA / "document_answers.jsonl").read_text(encoding="utf-8").splitlines())
+    ]
+    return {"answer": cases}
+
+
+def _figures(outputs: str, tasks: dict[str, list[LabelledCase]], labels: int, splits: int) -> Fitted:
     found: dict[str, list[float]] = defaultdict(list)
     seconds, without = 0.0, 0
     for task, cases in tasks.items():
@@ -66,7 +90,8 @@ def _figures(tasks: dict[str, list[LabelledCase]], labels: int, splits: int) -> 
             without += len(refused)
             found[task].append(_auroc(heads.heads.get(task), unseen))
     by_task = {task: round(statistics.fmean(one), 3) for task, one in found.items()}
-    return Fitted(labels, round(statistics.fmean(by_task.values()), 3), by_task, without, splits * len(tasks), round(seconds, 1))
+    mean = round(statistics.fmean(by_task.values()), 3)
+    return Fitted(outputs, labels, mean, by_task, without, splits * len(tasks), round(seconds, 1))
 
 
 def _halves(cases: Sequence[LabelledCase], split: int) -> tuple[list[LabelledCase], list[LabelledCase]]:

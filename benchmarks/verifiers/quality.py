@@ -17,7 +17,7 @@ from agentraft_ray.verifier import Proportion
 from agentraft_ray.verifier.base import ask
 from benchmarks.terminal import table
 
-__all__ = ["Judged", "Pair", "judged", "table_of", "values", "words"]
+__all__ = ["Judged", "Pair", "judged", "table_of", "table_of_twins", "values", "words"]
 
 _DATA = Path(__file__).resolve().parents[1] / "data"
 _EVERY = 4  # of the documents: they are sorted by their kinds
@@ -33,8 +33,8 @@ class Pair(NamedTuple):
 
 class Judged(msgspec.Struct, frozen=True):
     """What a judge made of outputs with a wrong value and of such with a wrong statement, and of right ones; what it does not pass is
-    caught. `orders_*` = how often it took a right output for better than a wrong one (AUROC). `ms` = of wall time for a verdict, the mean
-    without the first one."""
+    caught. `alarms` are of all right outputs, `alarms_words` of the twins of those with a wrong statement. `orders_*` = how often it took a
+    right output for better than a wrong one (AUROC). `ms` = of wall time for a verdict, the mean without the first one."""
 
     judge: str
     values: Proportion
@@ -43,6 +43,7 @@ class Judged(msgspec.Struct, frozen=True):
     orders_values: float
     orders_words: float
     ms: float
+    alarms_words: Proportion
 
     @property
     def ships_errors(self) -> float:
@@ -60,7 +61,7 @@ def values(pairs_max: int) -> list[Pair]:
 
 
 def words(pairs_max: int) -> list[Pair]:
-    """Documents in which the values are right, and what is said about them is wrong."""
+    """Documents in which the values are right, and what is said about them is wrong. The newest come first."""
     twins = json.loads((_DATA / "twins.json").read_text(encoding="utf-8"))
     return [_pair(one["task"], one["sources"], one["right"], one["wrong"]) for one in twins[:pairs_max]]
 
@@ -87,12 +88,12 @@ def judged(verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pai
         return await verdicts_about(of_values), await verdicts_about(of_words)
 
     (right, wrong_values), (also_right, wrong_words) = asyncio.run(all_of_them())
-    caught, also_caught, alarms = (
-        Proportion(sum(not one.passed for one in some), len(some)) for some in (wrong_values, wrong_words, right + also_right)
+    caught, also_caught, alarms, alarms_words = (
+        Proportion(sum(not one.passed for one in some), len(some)) for some in (wrong_values, wrong_words, right + also_right, also_right)
     )
     ordered, also_ordered = round(_auroc(right, wrong_values), 3), round(_auroc(also_right, wrong_words), 3)
     ms = round(1_000 * sum(taken[1:]) / max(1, len(taken) - 1), 2)
-    return Judged(verifier.name, caught, also_caught, alarms, ordered, also_ordered, ms)
+    return Judged(verifier.name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words)
 
 
 def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResult]) -> float:
@@ -103,8 +104,13 @@ def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResu
 def table_of(found: Sequence[Judged]) -> str:
     """One line for each judge, and one for none."""
     nothing = Proportion(0, 1)
-    rows = [["no judge", "-", "-", "-", "-", "-", f"{Judged('', nothing, nothing, nothing, 0.5, 0.5, 0.0).ships_errors:.0%}"]]
+    rows = [["no judge", "-", "-", "-", "-", "-", f"{Judged('', nothing, nothing, nothing, 0.5, 0.5, 0.0, nothing).ships_errors:.0%}"]]
     for one in found:
         shares = [f"{share.count}/{share.of}" for share in (one.values, one.words, one.alarms)]
         rows.append([one.judge, *shares, f"{one.orders_values:.2f}, {one.orders_words:.2f}", f"{one.ms:,.1f}", f"{one.ships_errors:.0%}"])
     return table(("", "values", "words", "alarms", "AUROC", "ms", "with errors"), rows)
+
+
+def table_of_twins(found: Sequence[Judged]) -> str:
+    """Recall and false alarms on wrong statements and their right twins, with intervals."""
+    return table(("", "caught", "false alarms"), [[one.judge, str(one.words), str(one.alarms_words)] for one in found])
