@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["FittedVerifier", "Head", "Heads", "right_shares", "step_of", "vectors_of"]
 
-_FORMAT = 1
+_FORMAT = 2
 _WINDOW_CHARS, _WINDOWS_MAX = 400, 16
 _REPEAT = re.compile(r"\[\d+\]$")
 
@@ -191,6 +191,12 @@ def vectors_of(model: ModelName, requests: Sequence[VerifyInput]) -> np.ndarray:
         given = request_text(request)
         parts = list(windows(compact(request.output), _WINDOW_CHARS, 0))[:_WINDOWS_MAX]
         places.append(slice(len(pairs), len(pairs) + len(parts)))
-        pairs += [(passages(given, part), part) for part in parts]
+        pairs += [(passages(given, said), said) for said in (_question(request) + part for part in parts)]
     vectors = np.array([reading.vector for reading in model.read(pairs)])
     return np.array([vectors[place].mean(0) for place in places])
+
+
+def _question(request: VerifyInput) -> str:
+    """The goal, if it is a question, to stand before the output: "Oslo" alone says nothing that a source could contradict."""
+    goals = ((goal or "").strip() for goal in (request.step.goal, request.task.goal))
+    return next((f"{goal[-_WINDOW_CHARS:]} " for goal in goals if goal.endswith(("?", "？"))), "")

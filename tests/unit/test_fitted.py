@@ -13,7 +13,7 @@ from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
 from agentraft_ray.verifier.calibration.cases import write_cases
 from agentraft_ray.verifier.entailment import ModelName, Reading, as_given, claims, passages, spellings, worst_claim
-from agentraft_ray.verifier.fitted import Head, Heads
+from agentraft_ray.verifier.fitted import Head, Heads, vectors_of
 
 
 def heads(**fields: object) -> Heads:
@@ -40,7 +40,7 @@ def test_a_file_holds_the_same_judge_and_nothing_else_is_taken_for_one(tmp_path:
     verifier = FittedVerifier(tmp_path / "judge.json")
     assert verifier.name == f"fitted@{heads().digest}"
     assert verifier.at_threshold(0.9).identity != verifier.identity
-    for spoilt in ("", "{}", '{"model": "m"}', (tmp_path / "judge.json").read_text().replace('"format":1', '"format":2')):
+    for spoilt in ("", "{}", '{"model": "m"}', (tmp_path / "judge.json").read_text().replace('"format":2', '"format":1')):
         (tmp_path / "other.json").write_text(spoilt)
         with pytest.raises(InvalidConfig, match=r"fit it again|agentraft verifier fit"):
             FittedVerifier(tmp_path / "other.json")
@@ -105,3 +105,15 @@ def test_a_statement_that_no_source_tells_is_doubted_unless_the_nearest_passage_
     monkeypatch.setattr(ModelName, "read", read)
     found = worst_claim(ModelName("any"), LabelledCase.of(output, inputs={"rooms": rooms}).request)
     assert (found.wrong > 0.5) is is_doubted
+
+
+def test_an_answer_is_read_after_its_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    said: list[str] = []
+
+    def read(_: ModelName, pairs: Sequence[tuple[str, str]]) -> list[Reading]:
+        said.extend(text for _, text in pairs)
+        return [Reading(0.0, 0.0, np.zeros(1))] * len(pairs)
+
+    monkeypatch.setattr(ModelName, "read", read)
+    vectors_of(ModelName("any"), [LabelledCase.of("Oslo", goal=goal).request for goal in ("Where does Ann live?", "Name the city")])
+    assert said == ["Where does Ann live? Oslo", "Oslo"]
