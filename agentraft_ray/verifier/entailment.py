@@ -40,7 +40,7 @@ READER = "MoritzLaurer/DeBERTa-v3-base-mnli-fever-anli"
 REVISIONS = {JUDGE: "b3546ea6b0346eb6f8d5d68b13c7dc6d0376b3d7", READER: "6f5cf0a2b59cabb106aca4c287eed12e357e90eb"}
 
 DOUBT_OVER = 0.5
-"""Right documents seldom have a claim that seems wrong with a higher probability, and nine of ten wrong ones do."""
+"""Right documents seldom have a claim that seems wrong with a higher probability, and five of six wrong ones do."""
 
 _TOKENS_MAX = 512
 _GIVEN_CHARS_MAX = 1_200  # what a claim is compared with; of longer sources the passages that have most to do with it
