@@ -327,9 +327,11 @@ def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: 
 def _effects_behind(origin: RunState, records: list[Record], shared: list[Record], at: int) -> list[Record]:
     """The effects that have happened in the run of origin, and must not happen again because the step runs again. It cost the fork
     nothing."""
-    known = {record.id for record in shared if isinstance(record, CallRecorded) and record.kind in ("effect", "run")}
-    last = [records[effect.position] for name, effect in origin.effects.items() if name not in known]
-    return [replace(record, step=at, cost=FREE) for record in last]
+    known = {record.id: record.stage for record in shared if isinstance(record, CallRecorded) and record.kind in ("effect", "run")}
+    last = [record for effect in origin.effects.values() if isinstance(record := records[effect.position], CallRecorded)]
+    # The shared records can end while an effect of another branch is under way, or between two of its tries.
+    missing = [record for record in last if known.get(record.id) not in ("ended", record.stage)]
+    return [replace(record, step=at, cost=FREE) for record in missing]
 
 
 def _folded(admitted: RunAdmitted, shared: list[Record]) -> RunState:

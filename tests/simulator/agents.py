@@ -1,7 +1,7 @@
 """Steps that call through their context: each call is recorded before the next one, effects happen once, people answer questions.
 
-One world in four has them, and in half of those they also begin other runs and wait for them. They draw from a generator of their own, so
-that all other worlds stay what they are.
+One world in four has them, and in half of those they also begin other runs and wait for them. In some of the others they make equal
+calls in parallel. They draw from a generator of their own, so that all other worlds stay what they are.
 """
 
 from __future__ import annotations
@@ -11,9 +11,13 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from agentraft_ray.identity import digest
 from agentraft_ray.protocol.messages import CallStands, InnerCall, RunStep, StepAsked, StepCalled
-from agentraft_ray.protocol.records import CallRecorded, Question, decode_record
+from agentraft_ray.protocol.records import CallRecorded, Question, RunAdmitted, decode_record
+from agentraft_ray.protocol.state import fold
+from agentraft_ray.runtime import forking
 from agentraft_ray.taxonomy import Cost
 from tests.simulator.tally import Execution, Violation
 
@@ -26,6 +30,7 @@ __all__ = ["ANSWERS", "Agent", "Agents"]
 ANSWERS = ("yes", "no", "later")
 _TELLS_AGAIN_S = 9.0
 _LOOKS_AGAIN_S = 1.0
+_EQUAL = b"one of several equal calls"
 
 
 class Act(NamedTuple):
@@ -45,8 +50,9 @@ class Agents:
         self.world = world
         self.are_there = world.seed % 4 == 3
         self.have_children = world.seed % 8 == 7
+        self.call_in_parallel = world.seed % 16 == 3
         self.happened: Counter[tuple[str, bytes]] = Counter()  # effects, by run and id
-        self.waiting: dict[int, Agent] = {}
+        self.waiting: dict[int, tuple[Agent, Act]] = {}
         self.told = 0
 
     def acts(self, run: str, command: RunStep) -> list[Act]:
@@ -67,9 +73,25 @@ class Agents:
 
     def stands(self, command: CallStands) -> None:
         """The owner of a run says that a call is in its log."""
-        agent = self.waiting.pop(command.number, None)
-        if agent is not None:
-            self.world.after(self.world.delay(), agent.answered, command)
+        if command.number in self.waiting:
+            agent, act = self.waiting.pop(command.number)
+            self.world.after(self.world.delay(), agent.answered, act, command)
+
+    def check_forks(self, run: str, stored: list[bytes]) -> None:
+        """A fork at a step that made an effect knows every effect of the run, so that it repeats none."""
+        records = [decode_record(one) for one in stored] if self.are_there else []
+        steps = sorted({one.step for one in records if isinstance(one, CallRecorded) and one.kind == "effect"})
+        if not steps:
+            return
+        origin, admitted = fold(run, stored), records[0]
+        assert isinstance(admitted, RunAdmitted)
+        admitted = replace(admitted, run="fork", plan=origin.plan.spec, forked_from=(run, 0), keys_of=run)
+        for step in steps:
+            fork = forking._folded(*forking._shared(origin, records, admitted, step))
+            self.world.seen["fork after an effect"] += 1
+            for name, effect in origin.effects.items():
+                if name not in fork.effects or (effect.is_over and not fork.effects[name].is_over):
+                    raise Violation("an effect happens once", f"a fork of {run} at step {step} does not know how {name!r} ended")
 
 
 class Agent:
@@ -83,6 +105,7 @@ class Agent:
         self.new = new
         self.acts = world.agents.acts(run, command)
         self.recorded = dict(command.recorded)
+        self.under_way: set[bytes] = set()  # calls whose records it waits for
 
     def go_on(self) -> None:
         """Make the next call, unless its result is recorded."""
@@ -94,13 +117,18 @@ class Agent:
             return
         act = self.acts[0]
         if act.kind == "call":
-            self._call(act)
+            calls = [one for one in self.acts if one.kind == "call" and one.id not in self.recorded]
+            calls = calls if world.agents.call_in_parallel else [act]
+            world.seen["equal calls in parallel"] += len(calls) > 1
+            self.under_way = {one.id for one in calls}
+            for one in calls:
+                self._call(one)
         else:
             self._tell(act, "began")
 
-    def answered(self, stands: CallStands) -> None:
+    def answered(self, act: Act, stands: CallStands) -> None:
         """The call is in the log."""
-        act, services = self.acts[0], self.world.services
+        services = self.world.services
         if not services.is_wanted(self.run, self.command.call):
             return  # it was cancelled meanwhile
         if act.kind == "effect" and not stands.is_over and not act.is_over:
@@ -120,8 +148,17 @@ class Agent:
                 raise Violation(
                     "the first answer counts", f"{self.run}: {act.id!r} was answered {log.answers.get(act.id)}, not {stands.answer}"
                 )
-            self.acts.pop(0)
-            self.go_on()
+            is_closed = self.new.attempt in log.closed.get(self.command.step, ())  # and its worker has not heard of that yet
+            is_current = log.owner == self.command.call.token and not log.rewinds and not is_closed
+            if act.kind == "call" and is_current and act.id not in log.calls.get(self.command.step, ()):
+                raise Violation("a call is recorded before the step sees it", f"{self.run}: {act.id!r}")
+            if act.kind == "effect" and not act.is_over:
+                self.world.seen["effect after a rollback"] += self.command.lineage > 0
+                self.world.seen["effect after a rejection"] += log.rejections[self.command.step, self.command.lineage] > 0
+            self.acts = [one for one in self.acts if one.id != act.id]
+            self.under_way.discard(act.id)
+            if not self.under_way:
+                self.go_on()
 
     def _call(self, act: Act) -> None:
         log, world = self.world.checkers.logs[self.run], self.world
@@ -151,8 +188,7 @@ class Agent:
             self._end(act, "ended" if finished.outcome == "succeeded" else "void")
 
     def _end(self, act: Act, stage: str = "ended") -> None:
-        self.acts[0] = act._replace(is_over=True)
-        self._tell(act, stage, b"done" if stage == "ended" else None)
+        self._tell(act._replace(is_over=True), stage, b"done" if stage == "ended" else None)
 
     def _take_back(self, name: bytes) -> None:
         """What the log has of a call is given to the step, and it must be of this work."""
@@ -168,9 +204,10 @@ class Agent:
     def _tell(self, act: Act, stage: str, data: bytes | None = None) -> None:
         agents = self.world.agents
         agents.told += 1
-        agents.waiting[agents.told] = self
+        agents.waiting[agents.told] = self, act
         question = Question(f"{act.id!r}?", ANSWERS) if act.kind == "question" else None
-        made = InnerCall(act.id, act.kind, stage, act.id.decode(), digest(act.id), data, question=question)  # type: ignore[arg-type]
+        what = _EQUAL if act.kind == "call" and agents.call_in_parallel else act.id
+        made = InnerCall(act.id, act.kind, stage, what.decode(), digest(what), data, question=question)  # type: ignore[arg-type]
         self._send(StepCalled(self.command.call, agents.told, (made,)))
 
     def _send(self, event: StepCalled) -> None:

@@ -46,6 +46,7 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.protocol.state import _APPLY, RunState, StepHistory
+from agentraft_ray.runtime import forking
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from tests.simulator.host import Host
 from tests.simulator.io import OwnedRun
@@ -560,6 +561,19 @@ def begins_effects_anew(called: Any) -> Any:
     return answer
 
 
+def takes_equal_calls_for_one(called: Any) -> Any:
+    seen: dict[tuple[object, ...], bytes] = {}
+
+    def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
+        made = event.made[-1]
+        if made.kind == "call":
+            first = seen.setdefault((run.state.run_id, attempt.step, made.name, made.arguments), made.id)
+            event = msgspec.structs.replace(event, made=(msgspec.structs.replace(made, id=first),))
+        called(run, attempt, event)
+
+    return answer
+
+
 def hears_the_last_answer(command: Any) -> Any:
     def applied(self: RunState, record: Any) -> None:
         command(self, record)
@@ -648,6 +662,9 @@ BUGS: dict[str, Bug] = {
     "calls_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("calls"))),
     "rejected_work_given_back": _bug((_APPLY, AttemptRejected, gives_rejected_work_back)),
     "effects_undone_by_a_rejection": _bug((_APPLY, AttemptRejected, forgets("effects"))),
+    "effects_undone_by_a_rollback": _bug((_APPLY, RolledBack, forgets("effects"))),
+    "effects_undone_by_a_fork": _bug((forking, "_effects_behind", always([]))),
+    "equal_calls_are_one": _bug((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)),
     "effect_repeated_by_the_next_owner": _bug((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)),
     "last_answer_counts": _bug((_APPLY, CommandTaken, hears_the_last_answer)),
     "answers_wake_nobody": _bug((dispatch, "answered", always(None))),

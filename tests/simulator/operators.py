@@ -50,17 +50,24 @@ class Operators:
 
     def _look_at(self, log: LogModel) -> None:
         world = self.world
-        if world.chance("cancel"):
+        is_asking = any(wait.kind == "answer" for wait in log.parked or ())
+        is_cancelled = world.chance("cancel") or (
+            is_asking and world.agents.call_in_parallel and world.faults.cancel and world.rng.random() < 0.2
+        )
+        if is_cancelled:
             self._send(log.run, "cancel", -1, 0, b"")
         if world.chance("late_command"):
             self._err(log)
         for step, proposal in list(log.proposals.items()):
             if proposal.certificate is not None:
                 self._answer(log, step, proposal.lineage, proposal.output.digest)
-        if any(wait.kind == "answer" for wait in log.parked or ()):
+        if is_asking:
             for step, questions in list(log.questions.items()):
                 for question in sorted(questions):
+                    sent = self._sent
                     self._answer(log, step, log.lineage[step], question, is_question=True)
+                    world.seen["answered twice"] += self._sent > sent + 1
+                    world.seen["answered while cancelled"] += bool(is_cancelled) and self._sent > sent
         for wait in log.parked or ():
             if wait.kind == "approval" and wait.detail.endswith(" before it runs"):
                 step = self._step(log, wait.detail.removesuffix(" before it runs"))

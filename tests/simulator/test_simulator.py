@@ -52,7 +52,9 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: li
     }
     expected |= {"stale execution", "operator resumes", "answer fenced", "answer leased", "answer moved"}
     expected |= {f"error {name}" for name in ("BudgetExhausted", "MaxRetriesExceeded", "ApprovalDenied", "CircuitBreakerOpen")}
-    assert sorted(expected - seen.keys()) == []
+    expected |= {"call given back", "equal calls in parallel", "answered twice", "answered while cancelled"}
+    expected |= {"effect after a rejection", "effect after a rollback", "fork after an effect"}
+    assert sorted(expected - (+seen).keys()) == []
 
 
 def test_the_same_seed_gives_the_same_bytes(smoke: list[Outcome]) -> None:

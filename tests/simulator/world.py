@@ -151,6 +151,7 @@ class World:
             if log.finished is None:
                 raise Violation("law 6: every run finishes", f"{run} does not; parked on {log.parked}, {log.count} records")
             self.checkers.at_end(run, self.store.table.read(run))
+            self.agents.check_forks(run, self.store.table.read(run))
             self.seen[f"run {log.finished.outcome}"] += 1
             if log.finished.error is not None:
                 self.seen[f"error {log.finished.error.kind}"] += 1
