@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import random
 import re
+import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -172,6 +174,14 @@ class StepContext:
         if self.host is None:
             raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
         return self.host.calls.ask(question, options, schema, default, within_s, key)
+
+    def now(self) -> Any:
+        """Seconds since the epoch, as a recorded call: ``await ctx.now()`` gives the same time again after a crash."""
+        return self.call(time.time, name="now")
+
+    def random(self) -> Any:
+        """A number from 0 to below 1, as a recorded call: ``await ctx.random()`` gives the same number again after a crash."""
+        return self.call(random.random, name="random")
 
     def run(self, pipeline: Pipeline, task: Task) -> Any:
         """The output of a child run: ``report = await ctx.run(reports, Task("Write it up", {"facts": facts}))``. In a `def` step it

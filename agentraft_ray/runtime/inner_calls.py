@@ -11,8 +11,10 @@ import concurrent.futures
 import functools
 import inspect
 import json
+import logging
 import threading
 import time
+import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
@@ -51,6 +53,8 @@ __all__ = ["AttemptOver", "Recorder", "StepCalls"]
 
 T = TypeVar("T")
 
+_log = logging.getLogger("agentraft_ray")
+
 _LIMITS = Limits()
 CALLS_MAX = _LIMITS.step_calls_max
 _NAME_CHARS_MAX = 200
@@ -60,6 +64,9 @@ _GOES_ON_S = 0.02  # in which a step whose call has returned makes the next one
 _HAPPENED = ("yes", "no")
 _TEXT_CHARS_MAX = 2_000  # of a question and of an answer
 _OPTIONS_MAX = 100
+_DIGEST_BYTES = 32
+_MARK_BYTES = 2  # behind the digest of a call's arguments, for each of them but the last
+_MARKS_MAX = 16
 
 
 class AttemptOver(BaseException):
@@ -117,6 +124,7 @@ class StepCalls:
         self._ctx = ctx
         self._recorder = recorder
         self._recorded = dict(recorded)
+        self._left_over = {} if no_effects else dict(recorded)  # not asked for in this attempt; samples of a vote leave each other's
         self._threads = threads
         self._bytes_max = bytes_max
         self._bill = bill
@@ -152,7 +160,8 @@ class StepCalls:
             place = digest_of_parts(b"call", name.encode(), arguments, (key or "").encode(), b"%d" % self._ctx.sample)
             count = self._counts[place]
             self._counts[place] += 1
-        made = InnerCall(digest_of_parts(place, b"%d" % count)[:16], "call", "ended", name, arguments)
+        made = InnerCall(digest_of_parts(place, b"%d" % count)[:16], "call", "ended", name, arguments + _marks_of(args))
+        self._left_over.pop(made.id, None)
         return self._done(lambda way: self._at_work(self._call(way, made, fn, args, verify, timeout_s)))
 
     def once(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], keyed: bool) -> Any:
@@ -283,7 +292,26 @@ class StepCalls:
             outlived, self._outlived = self._outlived, ()
         await self._record(way, *outlived, _ended(made, began, data=data, verifier="" if verify is None else verify.name))
         self.given = made.id
+        if self._left_over:
+            await self._say_what_differs(way, made)
         return decode_output(data, PastType(wanted))
+
+    async def _say_what_differs(self, way: _Way, made: InnerCall) -> None:
+        """A call was made where the next recorded one has its name. Once for an attempt: all later calls follow from it."""
+        with self._turn:
+            left_over, self._left_over = self._left_over.copy(), {}
+        record = await self._read(way, min(left_over.values())) if left_over else None
+        if record is not None and record.name == made.name and record.arguments != made.arguments:
+            ctx = self._ctx
+            _log.warning(
+                "run %s: in step %r, call %r runs again, because argument %d differs from the recorded call; if it is a time or a random "
+                "value, take it from ctx.now() or ctx.random()",
+                ctx.run_id,
+                ctx.step_name,
+                made.name,
+                _first_difference(record.arguments, made.arguments),
+                extra={"run_id": ctx.run_id},
+            )
 
     async def _once(self, way: _Way, made: InnerCall, fn: Callable[..., Any], args: tuple[Any, ...], *, keyed: bool) -> Any:
         while made.id in self._effects:  # another task of this step is at it
@@ -568,6 +596,18 @@ def _digest_of(args: tuple[Any, ...], name: str) -> bytes:
         raise OutputNotEncodable(
             f"call {name!r}: {place}. Pass what it is known by, and let a function with name= have the rest", field=error.field
         ) from None
+
+
+def _marks_of(args: tuple[Any, ...]) -> bytes:
+    """Enough of the arguments to find the first one that differs from those of another call. If none of these does, the last one does."""
+    return b"".join(zlib.crc32(_ARGUMENTS.encode(one)).to_bytes(4)[:_MARK_BYTES] for one in args[:-1][:_MARKS_MAX])
+
+
+def _first_difference(one: bytes, other: bytes) -> int:
+    """Which argument it is, from 1."""
+    marks = zip(one[_DIGEST_BYTES:], other[_DIGEST_BYTES:], strict=False)
+    same = next((place for place, (a, b) in enumerate(marks) if a != b), min(len(one), len(other)) - _DIGEST_BYTES)
+    return same // _MARK_BYTES + 1
 
 
 @functools.lru_cache(maxsize=1_024)

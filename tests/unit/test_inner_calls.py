@@ -150,6 +150,80 @@ async def test_a_fork_does_not_repeat_an_effect_unless_it_has_new_keys() -> None
     assert desk.used == [120, 120]
 
 
+async def test_a_fork_knows_the_end_of_an_effect_that_another_branch_was_at_when_its_step_began() -> None:
+    desk, is_paying, has_begun, has_paid = Desk(), asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    async def pay() -> str:
+        is_paying.set()
+        await has_begun.wait()
+        return desk.pay(7)
+
+    async def first(ctx: StepContext) -> str:
+        await is_paying.wait()
+        return "first"
+
+    async def second(ctx: StepContext) -> str:
+        has_begun.set()
+        found = str(await ctx.once("pay too", desk.pay, 8))
+        has_paid.set()
+        return found
+
+    async def payer(ctx: StepContext) -> str:
+        found = str(await ctx.once("pay", pay))
+        if ctx.run_id == "r":
+            await has_paid.wait()
+            raise ValueError("after the payment")
+        return found
+
+    steps = [Step("payer", payer, after=(), max_errors=0), Step("first", first, after=()), Step("second", second, after=("first",))]
+    coordinator = desk.coordinator(*steps)
+    assert (await coordinator.run(Task("t", id="r"))).status == "failed"
+    fork = await coordinator.resume(await coordinator.fork("r", "second", new_id="f"))
+    assert fork.success, fork.error
+    assert sorted(desk.used) == [7, 8]
+
+
+async def test_time_and_chance_are_the_same_when_a_step_begins_again(caplog: pytest.LogCaptureFixture) -> None:
+    seen: list[tuple[float, float, float]] = []
+
+    async def agent(ctx: StepContext) -> str:
+        seen.append((await ctx.now(), await ctx.random(), await ctx.random()))
+        return str(await ctx.ask("Go on?"))
+
+    coordinator = Desk().coordinator(Step("agent", agent))
+    began = time.time()
+    await coordinator.run(Task("t", id="r"))
+    await coordinator.answer("r", "yes")
+    assert (await coordinator.resume("r")).success
+    (now, one, other), again = seen
+    assert again == (now, one, other)
+    assert began <= now <= time.time()
+    assert one != other
+    assert "differs" not in caplog.text
+
+
+@pytest.mark.parametrize("changes", [True, False])
+async def test_a_call_that_is_paid_again_says_which_argument_differs(changes: bool, caplog: pytest.LogCaptureFixture) -> None:
+    begun: list[str] = []
+
+    async def search(word: str, since: int) -> str:
+        return word
+
+    async def agent(ctx: StepContext) -> str:
+        begun.append(ctx.run_id)
+        words = ["new"] * (len(begun) - 1) + ["secret"]  # a further call beside a recorded one is no mistake
+        await asyncio.gather(*(ctx.call(search, word, len(begun) if changes else 0) for word in words[changes * (len(words) - 1) :]))
+        return str(await ctx.ask("Go on?"))
+
+    coordinator = Desk().coordinator(Step("agent", agent))
+    await coordinator.run(Task("t", id="r"))
+    await coordinator.answer("r", "yes")
+    assert (await coordinator.resume("r")).success
+    said = [record.getMessage() for record in caplog.records if "differs" in record.getMessage()]
+    assert ["search' runs again, because argument 2 differs" in one for one in said] == [True] * changes
+    assert "secret" not in caplog.text
+
+
 async def test_a_call_of_a_plain_step_blocks_and_returns_the_value() -> None:
     desk = Desk()
 
