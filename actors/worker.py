@@ -30,7 +30,7 @@ from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.child_runs import ChildRuns, lenders
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.event_loop import EventLoopThread
+from agentraft_ray.runtime.event_loop import EventLoopThread, give_threads
 from agentraft_ray.runtime.executor import SpeculativeSteps, StepRunner, executions_of
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.outputs import LoggedOutputs, LoggedRuns
@@ -173,6 +173,7 @@ class WorkerActor(LongPollActor):
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._threads)
         lenders.add(self)
+        self._has_threads = False
         self._is_doomed = False  # a step has overrun its time, and may not have stopped
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
@@ -183,6 +184,9 @@ class WorkerActor(LongPollActor):
 
     def begin(self, request: Request) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         """Accept a step; the result runs it, and the steps that speculate on its output."""
+        if not self._has_threads:  # the constructor does not run on the event loop
+            self._has_threads = True
+            give_threads(asyncio.get_running_loop())
         work = self._begun(request)
         return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
 

@@ -38,7 +38,10 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
     recorded_crew = crew.copy()
     _record(recorded_crew)
 
-    async def run(ctx: StepContext) -> Any:
+    def run(ctx: StepContext) -> Any:
+        return asyncio.run(kick_off(ctx))  # a crew blocks a thread of its event loop for each call, and a loop has few
+
+    async def kick_off(ctx: StepContext) -> Any:
         told, more = prompt(ctx), correction(ctx)
         inputs = dict(told) if isinstance(told, Mapping) else {message: told}
         runs = recorded_crew.copy()  # one crew in two runs mixes them up

@@ -10,8 +10,9 @@ from collections.abc import Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from agentraft_ray.limits import Limits
 
-__all__ = ["EventLoopThread", "lasting_loop"]
+__all__ = ["EventLoopThread", "give_threads", "lasting_loop"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -33,6 +34,11 @@ class _Threads(concurrent.futures.ThreadPoolExecutor):
             return done
 
 
+def give_threads(loop: asyncio.AbstractEventLoop) -> None:
+    """Let a loop of ours run as many sync tools of agents at once as sync steps. By default it has 6 threads on two cores."""
+    loop.set_default_executor(_Threads(Limits().step_threads_max))
+
+
 class EventLoopThread:
     """Runs coroutines in its thread. `run` blocks the caller, `wait` awaits in the caller's own loop.
 
@@ -42,7 +48,7 @@ class EventLoopThread:
     def __init__(self, name: str, stopped: str = "this event loop was stopped", loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._stopped = stopped
         self._loop = loop or asyncio.new_event_loop()
-        self._loop.set_default_executor(_Threads())
+        give_threads(self._loop)
         self._is_stopped = False
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()

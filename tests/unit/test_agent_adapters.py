@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 import re
+import threading
 import tomllib
 from importlib.metadata import version
 from pathlib import Path
@@ -51,3 +53,12 @@ def test_a_tool_finds_the_step_whose_agent_runs_and_none_outside_of_it() -> None
     assert result.output == 'r Go\nto: Lyon\nfirst: {"a": 1}'
     with pytest.raises(LookupError, match="no agent"):
         current_step()
+
+
+def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default() -> None:
+    together = threading.Barrier(24, timeout=20)
+
+    async def run(ctx: StepContext) -> int:
+        return len(await asyncio.gather(*(asyncio.to_thread(together.wait) for _ in range(together.parties))))
+
+    assert wrap(Pipeline([Step("agent", step_function(run, "an agent"), max_errors=0)])).run_sync(Task("Go")).output == together.parties
