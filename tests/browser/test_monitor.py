@@ -101,6 +101,8 @@ def test_a_question_of_a_step_is_answered_from_the_page(page: Page, serve: Calla
     page.click("a[data-run='trip']")
     page.says("book asks")
     page.says("Book it for 900 EUR?")
+    page.says(", since ")
+    page.says("asks people: Book it")
     assert page.js("return [...document.querySelectorAll('.wait .answer')].map((one) => one.innerText)") == ["book", "wait"]
     page.shoot("run-asking")
     page.click(".wait .answer")

@@ -137,10 +137,12 @@ def test_a_question_of_a_step_is_answered_from_another_process(agentraft: Agentr
         "   (or "
     )
     assert others == "no)"
+    assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), "since when it asks"
     assert "agentraft answer question ANSWER" in agentraft("approve", "question", code=2).err
     assert "one of 'yes', 'no'" in agentraft("answer", "question", "maybe", code=1).err
     assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, "the command as it is shown"
     assert agentraft("resume", "question").out == "paid: yes\n"
+    assert "asks people: " in agentraft("show", "question", "--log").out
 
 
 def test_an_answer_of_a_type_is_described_where_it_is_asked_for(agentraft: Agentraft) -> None:
