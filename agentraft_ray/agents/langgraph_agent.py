@@ -6,8 +6,10 @@ In an agent of `create_agent` a node makes one call of the model, or one of a to
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Iterable, Mapping
 from dataclasses import fields, is_dataclass
+from types import CellType, FunctionType
 from typing import Any
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -51,7 +53,8 @@ def langgraph(
     `messages` = where the state has its conversation; "" if it has none. `prompt` makes the user's message of the step's context, or the
     whole state that the graph begins with. After `steps_max` steps of the graph the attempt has failed. `returns` = the type of the output,
     such as the `response_format` of an agent. `classes` = those of further objects in the state that its schema does not name. An interrupt
-    waits for a person. Give your models ``max_retries=0``: the step is retried.
+    waits for a person. The step is retried, so models should not retry: `create_agent` with a ChatOpenAI needs nothing for that,
+    other models need ``max_retries=0``.
     """
     if not isinstance(graph, CompiledStateGraph):
         raise InvalidConfig(f"langgraph() takes a compiled graph, not {type(graph).__name__}; of a StateGraph compile() makes one")
@@ -168,6 +171,25 @@ class _RecordedNode(Runnable[Any, Any]):  # type: ignore[misc]
         return self._records.serde.loads_typed((kind, data))
 
 
+def _without_retries(node: Any) -> Any:
+    """A copy of the node of `create_agent` that asks an OpenAI client, which then makes one request for each call; else the node.
+
+    LangChain has no setting for that in a call, and the node has its model only in a closure.
+    """
+    fn = getattr(node, "afunc", None)
+    if not isinstance(fn, FunctionType) or fn.__module__ != "langchain.agents.factory":
+        return node
+    cells = dict(zip(fn.__code__.co_freevars, fn.__closure__ or (), strict=True))
+    model: Any = cells["model"].cell_contents if "model" in cells else None
+    if getattr(model, "root_async_client", None) is None:
+        return node
+    client = model.root_async_client.with_options(max_retries=0)
+    cells["model"] = CellType(model.model_copy(update={"root_async_client": client, "async_client": client.chat.completions}))
+    made = copy.copy(node)
+    made.afunc = FunctionType(fn.__code__, fn.__globals__, fn.__name__, fn.__defaults__, tuple(cells.values()))
+    return made
+
+
 def _recorded_graph(graph: Any, records: _Records) -> Any:
     """A copy of a graph with recorded nodes, those of graphs inside of it included. LangGraph retries none of them."""
     nodes = {}
@@ -178,5 +200,5 @@ def _recorded_graph(graph: Any, records: _Records) -> Any:
         elif name == "__start__":
             nodes[name] = node
         else:
-            nodes[name] = node.copy({"bound": _RecordedNode(name, node.bound, records), "retry_policy": None})
+            nodes[name] = node.copy({"bound": _RecordedNode(name, _without_retries(node.bound), records), "retry_policy": None})
     return graph.copy({"nodes": nodes})

@@ -38,7 +38,7 @@ def with_langgraph(base_url: str, look_up: Tool, order: Tool) -> StepFunction:
     from agentraft_ray.agents import langgraph
 
     client = client_of(base_url)
-    model = ChatOpenAI(model="any", api_key="key", root_async_client=client, async_client=client.chat.completions, max_retries=0)
+    model = ChatOpenAI(model="any", api_key="key", root_async_client=client, async_client=client.chat.completions)
     approvals = HumanInTheLoopMiddleware(interrupt_on={"order": {"allowed_decisions": ["approve", "reject"]}})
     return langgraph(create_agent(model, [look_up, order], middleware=[approvals]), "messages")
 
@@ -84,6 +84,3 @@ def with_smolagents(base_url: str, look_up: Tool, order: Tool) -> StepFunction:
         return ToolCallingAgent([LookUp()], model, verbosity_level=LogLevel.OFF)
 
     return smolagents(make)
-
-
-FRAMEWORKS = {"langgraph": with_langgraph, "openai_agents": with_openai_agents, "pydantic_ai": with_pydantic_ai}

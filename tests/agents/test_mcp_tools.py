@@ -12,6 +12,7 @@ import pytest
 pytest.importorskip("mcp", reason="mcp is an extra")
 
 from mcp import StdioServerParameters
+from mcp.server.mcpserver import MCPServer
 
 from agentraft_ray import Pipeline, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.agents import mcp_tool
@@ -48,3 +49,25 @@ async def test_a_server_that_is_not_there_is_named_by_the_error_itself() -> None
     with pytest.raises(Exception, match="(?i)connect") as caught:
         await call_tool("http://127.0.0.1:1/mcp", "add", {})
     assert not isinstance(caught.value, BaseExceptionGroup)
+
+
+async def test_runs_at_once_keep_apart() -> None:
+    coordinator = wrap(Pipeline([Step("tool", mcp_tool(server, "add"))]))
+    results = await asyncio.gather(*(coordinator.run(Task("Add", {"a": a, "b": 1})) for a in range(20)))
+    assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
+
+
+async def test_a_tool_is_stopped_when_the_time_of_its_step_is_over() -> None:
+    slow, stopped = MCPServer("slow"), asyncio.Event()
+
+    @slow.tool()
+    async def hang() -> str:
+        """Never answer."""
+        try:
+            return await asyncio.Future[str]()
+        finally:
+            stopped.set()
+
+    result = await wrap(Pipeline([Step("tool", mcp_tool(slow, "hang"), timeout_s=1.0, max_errors=0)])).run(Task("Wait"))
+    assert result.status == "failed"
+    await asyncio.wait_for(stopped.wait(), 20)

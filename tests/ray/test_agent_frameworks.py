@@ -1,34 +1,105 @@
-"""Agents of other frameworks on a cluster: their worker is killed between tool calls, and no call is made twice."""
+"""The adapters of agent frameworks go through their public suite on a cluster, whose worker is killed between calls.
+
+Each new worker imports its framework anew, which takes long. So `make test` has one framework here, and `make test-agents-ray` has all.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import threading
+from collections.abc import AsyncIterator, Iterator
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
-from agentraft_ray import Pipeline, Task, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.agent_conformance import LOOK_UPS, Researcher
-from tests.ray.agent_pipelines import LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.agent_conformance import AgentConformance
+from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai, with_smolagents
 
 pytestmark = pytest.mark.ray
+only_with_all = pytest.mark.skipif(find_spec("crewai") is None, reason="`make test-agents-ray` runs this")
 
 
-async def test_agents_whose_worker_is_killed_finish_and_repeat_no_call(nodes: Any, short_directory: Path, tmp_path: Path) -> None:
-    desk = Researcher()
+@pytest.fixture(scope="module")
+def own(nodes: Any, directory: Path) -> Iterator[Cluster]:
+    """A deployment whose worker may be killed."""
+    with Cluster.launch(name="adapters", directory=directory, workers=1, worker_cpus=0.25, num_cpus=None) as found:
+        yield found
 
-    async def run(pipeline: Pipeline, cluster: Cluster) -> None:
-        topic = pipeline.name.replace("_", "")
-        async with wrap(pipeline, cluster=cluster) as coordinator:
-            result = await coordinator.run(Task(f"Research {topic}", {"directory": str(tmp_path), "model": desk.server.base_url("openai")}))
-        assert result.success, result.error
-        assert (tmp_path / pipeline.name).read_text().splitlines() == [f"{topic} {number}" for number in range(LOOK_UPS)]
 
-    async with desk.server:
-        with await asyncio.to_thread(lambda: Cluster.launch(directory=short_directory, workers=1, worker_cpus=0.25)) as cluster:
-            await asyncio.gather(*(run(pipeline, cluster) for pipeline in (LANGGRAPH, OPENAI_AGENTS, PYDANTIC_AI)))
-    assert (tmp_path / "killed").exists()
-    assert set(desk.requests.values()) == {1}
-    assert len(desk.requests) == 3 * (LOOK_UPS + 1)
+class OnRay(AgentConformance):
+    @pytest.fixture(autouse=True)
+    async def _on_ray(self, own: Cluster) -> AsyncIterator[None]:
+        self.cluster = own
+        yield
+        await close_clients()
+
+
+class TestPydanticAI(OnRay):
+    agent = staticmethod(with_pydantic_ai)
+
+
+@only_with_all
+class TestLangGraph(OnRay):
+    agent = staticmethod(with_langgraph)
+
+
+@only_with_all
+class TestOpenAIAgents(OnRay):
+    agent = staticmethod(with_openai_agents)
+
+
+@only_with_all
+class TestSmolagents(OnRay):
+    agent = staticmethod(with_smolagents)
+    asks = False
+
+
+@only_with_all
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the frameworks' own
+class Apart(OnRay):
+    """With the agent of a class in tests/agents/apart, which has the same name."""
+
+    module: ClassVar[str]
+
+    def agent(self, base_url: str, look_up: Any, order: Any) -> StepFunction:
+        return getattr(import_module(f"tests.agents.apart.{self.module}"), type(self).__name__)().agent(base_url, look_up, order)
+
+
+class TestADK(Apart):
+    module = "test_adk"
+
+
+class TestCrewAI(Apart):
+    module = "test_crewai"
+    asks = False
+
+
+class TestLlamaIndex(Apart):
+    module = "test_llama_index"
+
+
+@only_with_all
+async def test_tools_of_mcp_servers_keep_20_runs_apart_and_commit_no_failure(own: Cluster) -> None:
+    async with (
+        wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,
+        wrap("tests.ray.mcp_pipelines:FAILING", cluster=own) as failing,
+    ):
+        results = await asyncio.gather(*(adding.run(Task("Add", {"a": a, "b": 1})) for a in range(20)))
+        failed = await failing.run(Task("Fail"))
+    assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
+    assert failed.output is None
+    assert "the desk is closed" in str(failed.error)
+
+
+def test_sync_tools_do_not_wait_for_the_few_threads_that_an_event_loop_has_by_default(own: Cluster) -> None:
+    async def agent(ctx: StepContext) -> int:
+        together = threading.Barrier(24, timeout=20)
+        return len(await asyncio.gather(*(asyncio.to_thread(together.wait) for _ in range(together.parties))))
+
+    assert wrap(Pipeline([Step("agent", agent, max_errors=0)], "threads"), cluster=own).run_sync(Task("Go")).output == 24

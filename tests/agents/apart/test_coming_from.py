@@ -42,7 +42,9 @@ def check(code: str, place: Path) -> None:
     program = place / "buyer.py"
     program.write_text("\n".join([code_below("One agent, four times"), COUNTING, code]))
     environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": str(ROOT)}  # no keys, no REDIS_URL
-    done = subprocess.run([sys.executable, program], cwd=place, env=environment, capture_output=True, text=True, timeout=SOON_S, check=False)
+    done = subprocess.run(
+        [sys.executable, program], cwd=place, env=environment, capture_output=True, text=True, timeout=SOON_S, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert done.stdout.splitlines() == ["model", "quote", "model", "pay", "model", "Done: paid 900 EUR"]
 
@@ -75,7 +77,9 @@ def temporal(tmp_path: Path) -> Iterator[str]:
             server.kill()
 
 
-@pytest.mark.parametrize(("system", "package"), [("AgentRaft", "agentraft_ray"), ("LangGraph", "langgraph.checkpoint.sqlite"), ("DBOS", "dbos")])
+@pytest.mark.parametrize(
+    ("system", "package"), [("AgentRaft", "agentraft_ray"), ("LangGraph", "langgraph.checkpoint.sqlite"), ("DBOS", "dbos")]
+)
 def test_the_agent_makes_each_call_once(system: str, package: str, tmp_path: Path) -> None:
     need(package)
     check(code_below(system), tmp_path)
