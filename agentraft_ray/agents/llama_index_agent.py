@@ -108,6 +108,9 @@ def _recorded_model(model: LLM) -> LLM:
     made = model.model_copy()
     if hasattr(made, "max_retries"):
         made.max_retries = 0  # the step is retried
+    client = getattr(made, "_aclient", None)  # one that it was given, or has made before
+    if client is not None and hasattr(client, "with_options"):
+        made._aclient = client.with_options(max_retries=0)
     provider = type(model).__module__.removeprefix("llama_index.llms.").partition(".")[0]
 
     async def achat(messages: Any, **named: Any) -> ChatResponse:
