@@ -901,7 +901,8 @@ class _Witness(InMemoryCheckpointStore):
 
     async def append(self, entry: AppendEntry) -> Answer:
         if entry.status == "finished" and "." not in entry.run_id:
-            self.told.append(sum([len(await self.inbox(run_id)) for run_id in self.table.runs if run_id.startswith(f"{entry.run_id}.")]))
+            children = {run_id: row for run_id, row in self.table.runs.items() if run_id.startswith(f"{entry.run_id}.")}
+            self.told.append(sum([row.outcome == "cancelled" or bool(await self.inbox(run_id)) for run_id, row in children.items()]))
         return await super().append(entry)
 
 
