@@ -167,7 +167,7 @@ async def _until(condition: Callable[[], object], within_s: float = _SOON_S) -> 
 
 
 @functools.lru_cache(maxsize=16)
-def _agent_in_a_worker(suite: type[AgentConformance], base_url: str, tools_url: str) -> StepFunction:
+def _agent_in_a_worker(suite: Callable[[], AgentConformance], base_url: str, tools_url: str) -> StepFunction:
     """One agent for all runs of a test. Its tools are those of the test's process."""
 
     async def use(tool: str, argument: str) -> str:
@@ -189,7 +189,7 @@ def _agent_in_a_worker(suite: type[AgentConformance], base_url: str, tools_url: 
     return suite().agent(base_url, look_up, order)
 
 
-def _made_in_a_worker(suite: type[AgentConformance], base_url: str, tools_url: str) -> StepFunction:
+def _made_in_a_worker(suite: Callable[[], AgentConformance], base_url: str, tools_url: str) -> StepFunction:
     with _making:
         return _agent_in_a_worker(suite, base_url, tools_url)
 
