@@ -1,10 +1,12 @@
-"""Settings for every test: how Hypothesis searches, and what runs last. Fixtures live beside the tests that use them."""
+"""Settings for every test: how Hypothesis searches, and what runs when and where. Fixtures live beside the tests that use them."""
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
@@ -17,13 +19,42 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # so a shell starts what runs in its background, and all that comes of it
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Ray gives its workers 15, at which they get a thirtieth of a core that another test wants too.
+os.environ.setdefault("RAY_worker_niceness", "0")
+os.environ.setdefault("RAY_raylet_start_wait_time_s", "200")  # on a busy machine, 30 s are too few
+
+# Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More at a time would starve all others.
+RAY_GROUPS = {
+    "tests/ray/": "shared ray",
+    "tests/hosts/": "own rays",
+    "tests/cli/test_cluster_commands.py": "own rays",
+    "tests/benchmarks/test_bare_loop.py": "own rays",
+}
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """What is imported stays. Each full collection of garbage would walk through all of it, and hold up a test for a second."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Tests on a Ray session come last: it stays until the end, with threads and variables that other tests would stumble over."""
-    items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
+    """In one process, tests on Ray come last. In several, the tests of a file stay together, so that its fixtures are built once."""
+
+    def ray_group(item: pytest.Item) -> str | None:
+        return next((name for start, name in RAY_GROUPS.items() if item.nodeid.startswith(start)), None)
+
+    if "PYTEST_XDIST_WORKER" not in os.environ:
+        items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
+        return
+    items.sort(key=lambda item: ray_group(item) is None)
     for item in items:
-        if item.get_closest_marker("ray") is not None:
-            item.add_marker(pytest.mark.xdist_group("ray"))  # one process has the session; `make test` runs others beside it
+        item.add_marker(pytest.mark.xdist_group(ray_group(item) or item.nodeid.partition("::")[0]))
 
 
 internal_errors: list[str] = []

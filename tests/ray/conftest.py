@@ -7,8 +7,8 @@ import shutil
 import signal
 import tempfile
 import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -26,15 +26,37 @@ CPUS = 8  # as far as Ray is concerned; the machine may have fewer
 DEADLINE_S = 280  # of one phase of a test, on a machine that has much else to do; before faulthandler_timeout
 
 
-@pytest.fixture(scope="session")
-def nodes() -> Iterator[Any]:
-    """The Ray of this session: a head node, to which tests may add others of this machine."""
+_shared: dict[str, Any] = {}
+
+
+def _for_the_folder(request: pytest.FixtureRequest, make: Callable[[], AbstractContextManager[Any]]) -> Any:
+    """The value of a fixture that ends with the last test of this folder: other tests would stumble over Ray's threads and variables."""
+    name = str(request.fixturename)
+    if name not in _shared:
+        stack = ExitStack()
+        _shared[name] = stack.enter_context(make())
+        stack.callback(_shared.pop, name)
+        request.node.parent.addfinalizer(stack.close)
+    return _shared[name]
+
+
+@pytest.fixture(scope="module")
+def nodes(request: pytest.FixtureRequest) -> Any:
+    """The Ray of this folder: a head node, to which tests may add others of this machine."""
+    return _for_the_folder(request, _ray)
+
+
+@contextmanager
+def _ray() -> Iterator[Any]:
     place = tempfile.mkdtemp(prefix="ar", dir="/tmp")  # short: unix sockets live below it
     before = dict(os.environ)
     os.environ |= {"RAY_TMPDIR": place, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex * 2, "RAY_USAGE_STATS_ENABLED": "0"}
     os.environ["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] = "0"
     os.environ |= {"RAY_metrics_report_interval_ms": "2000"}  # a test waits for its metrics
-    ray_constants.ENABLE_RAY_CLUSTER = False  # else Ray listens to everybody, not on loopback alone
+    is_cluster, ray_constants.ENABLE_RAY_CLUSTER = (
+        ray_constants.ENABLE_RAY_CLUSTER,
+        False,
+    )  # else Ray listens to everybody, not on loopback alone
     Config.initialize("")  # which has read the environment when ray was imported
     found = Nodes(
         initialize_head=True,
@@ -54,15 +76,9 @@ def nodes() -> Iterator[Any]:
         found.shutdown()
         os.environ.clear()
         os.environ.update(before)
+        ray_constants.ENABLE_RAY_CLUSTER = is_cluster
+        Config.initialize("")
         shutil.rmtree(place, ignore_errors=True)
-
-
-@pytest.fixture(scope="session")
-def directory() -> Iterator[Path]:
-    """Where the shared deployment keeps its store; short, for its unix socket."""
-    place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))
-    yield place
-    _remove(place)
 
 
 @pytest.fixture
@@ -87,11 +103,20 @@ def environment(nodes: Any) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error::RuntimeWarning"}
 
 
-@pytest.fixture(scope="session")
-def cluster(nodes: Any, directory: Path) -> Iterator[Cluster]:
+@pytest.fixture(scope="module")
+def cluster(request: pytest.FixtureRequest, nodes: Any) -> Any:
     """The deployment that tests share which leave it as it is."""
-    with Cluster.launch(directory=directory, workers=2, worker_cpus=0.25, shards=2, num_cpus=None) as found:
-        yield found
+    return _for_the_folder(request, _deployment)
+
+
+@contextmanager
+def _deployment() -> Iterator[Cluster]:
+    place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))  # short, for the store's unix socket
+    try:
+        with Cluster.launch(directory=place, workers=2, worker_cpus=0.25, shards=2, num_cpus=None) as found:
+            yield found
+    finally:
+        _remove(place)
 
 
 @contextmanager
