@@ -47,14 +47,17 @@ def descendants() -> list[int]:
 
 
 def launch_and_close(directory: str) -> None:
-    """A cluster comes and goes twice; what it leaves behind, and what it refuses meanwhile."""
-    for _ in range(2):
+    """A cluster comes and goes twice; what it leaves behind. The second one ends while an actor that uses its server does not answer."""
+    for hangs in (False, True):
         before = set(threading.enumerate())
         with Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False) as cluster:
             actors = [int(figures["pid"]) for figures in cluster.stats().values()]
             below = descendants()
             run = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("leaving nothing"))
             say(output=run.output, actors=len(actors), servers=len(servers(directory)), address=addresses())
+            if hangs:
+                deployment._DRAIN_S = 1.0  # in vain
+                os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
         cluster.close()  # once more does no harm
         say(
             left=[pid for pid in {*actors, *below} if not has_ended(pid)],
@@ -62,14 +65,6 @@ def launch_and_close(directory: str) -> None:
             sockets=[path.name for path in Path(directory).rglob("*.sock")],
             servers=servers(directory),
         )
-
-
-def close_with_a_hanging_coordinator(directory: str) -> None:
-    """A cluster ends while one of its actors, which uses the embedded server, does not answer."""
-    deployment._DRAIN_S = 1.0  # in vain
-    with Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False) as cluster:
-        os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
-    say(servers=servers(directory))
 
 
 def servers(directory: str) -> list[int]:

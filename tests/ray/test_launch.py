@@ -41,20 +41,14 @@ def alone(environment: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name != "RAY_ADDRESS"}
 
 
-def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(
-    cluster: Cluster, short_directory: Path, environment: dict[str, str]
-) -> None:
-    said = run_program("launch_and_close", str(short_directory), env=alone(environment))
-    for up, after in (said[:2], said[2:]):
+def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(short_directory: Path, environment: dict[str, str]) -> None:
+    """And it stops its server though an actor that uses it hangs."""
+    first, after_first, second, after_hanging = run_program("launch_and_close", str(short_directory), env=alone(environment))
+    for up in (first, second):
         assert (up["output"], up["actors"], up["servers"]) == ("A report on 5 words of findings.", 5, 1)
         assert up["address"] == ["127.0.0.1"]
-        assert after == {"left": [], "threads": [], "sockets": [], "servers": []}
-
-
-def test_a_cluster_stops_its_server_though_an_actor_that_uses_it_hangs(
-    cluster: Cluster, short_directory: Path, environment: dict[str, str]
-) -> None:
-    assert run_program("close_with_a_hanging_coordinator", str(short_directory), env=alone(environment)) == [{"servers": []}]
+    assert after_first == {"left": [], "threads": [], "sockets": [], "servers": []}
+    assert after_hanging["servers"] == []
 
 
 def test_a_name_that_is_taken_is_refused(cluster: Cluster, tmp_path: Path) -> None:

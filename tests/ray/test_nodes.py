@@ -29,7 +29,9 @@ def add_node(nodes: Any) -> Iterator[Callable[..., Any]]:
     added: list[Any] = []
 
     def add(**resources: Any) -> Any:
-        node = nodes.add_node(node_ip_address="127.0.0.1", object_store_memory=80_000_000, **{"num_cpus": 0, **resources})
+        node = nodes.add_node(
+            node_ip_address="127.0.0.1", object_store_memory=80_000_000, include_log_monitor=False, **{"num_cpus": 0, **resources}
+        )
         added.append(node)
         return node
 
@@ -68,24 +70,18 @@ def test_steps_run_where_their_resources_are_and_move_when_the_node_goes(
     print(f"\nthe step ran {time.monotonic() - began:.1f} s after its resource was back")
 
 
-def test_a_gpu_step_runs_on_the_gpu_and_several_nodes_of_one_machine_may_share_the_embedded_store(
-    add_node: Callable[..., Any], short_directory: Path, nodes: Any
-) -> None:
-    add_node(num_gpus=1)
-    with Cluster.launch(name="gpus", directory=short_directory, workers=1, worker_cpus=0.1) as cluster:
-        assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [*nodes_with("GPU")]
-
-
 def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them(
     add_node: Callable[..., Any], short_directory: Path, nodes: Any
 ) -> None:
-    here, there = nodes.head_node, add_node(num_cpus=4)
+    """Several nodes of one machine may share the embedded store. And a step that asks for a GPU runs on the node that has one."""
+    here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
     raylets = [node.all_processes["raylet"][0].process.pid for node in (here, there)]
     with Cluster.launch(name="here", shards=4, directory=short_directory, workers=4, worker_cpus=0.1) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
         for name, figures in cluster.stats().items():
             parent = int(Path(f"/proc/{figures['pid']}/stat").read_text().rpartition(")")[2].split()[1])
             places[name.split("/")[1]][raylets.index(parent)] += 1
+        assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [*nodes_with("GPU")]
     assert places == {"store": {0: 1}, "breaker": {0: 1}, "coordinator": {0: 4}, "worker": {0: 2, 1: 2}, "verifier": {0: 1, 1: 1}}
 
 
@@ -104,14 +100,13 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
             time.sleep(0.1)
 
 
-def test_resources_that_no_node_has_are_refused_with_what_is_missing(nodes: Any, short_directory: Path) -> None:
+def test_resources_that_no_node_has_are_refused_with_what_is_missing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
-    with Cluster.launch(name="flightless", directory=short_directory, workers=1, worker_cpus=0.1, start_s=20.0) as cluster:
-        cluster._deployed._settings.__dict__["start_s"] = 1.0  # what has started may have taken longer than this test has patience
-        for _ in range(2):
-            with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
-                wrap(pipeline, cluster=cluster)
-        assert [name for name in cluster.stats() if "wings" in name] == []
+    monkeypatch.setitem(cluster._deployed._settings.__dict__, "start_s", 1.0)  # how long it waits for such a node
+    for _ in range(2):
+        with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
+            wrap(pipeline, cluster=cluster)
+    assert [name for name in cluster.stats() if "wings" in name] == []
 
 
 def test_a_coordinator_that_comes_back_knows_the_groups_that_were_added(

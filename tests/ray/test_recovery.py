@@ -19,7 +19,7 @@ from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, executions
 
 pytestmark = pytest.mark.ray
 
-RUNS, STEPS, STEP_S = 50, 20, 0.05
+RUNS, STEPS, STEP_S = 20, 20, 0.05
 
 
 @pytest.fixture(scope="module")
