@@ -1,37 +1,49 @@
-"""The simulator can fail: it catches every planted bug within the smoke run's seeds, which are sound without the bug."""
+"""The simulator can fail: it catches every planted bug, on a seed that is sound without the bug."""
 
 from __future__ import annotations
 
-import os
-from concurrent.futures import ProcessPoolExecutor
-
 import pytest
 
-from tests.simulator.__main__ import Outcome, repeat_command, simulate, simulate_many
+from tests.simulator.__main__ import simulate
 from tests.simulator.mutants import BUGS
 
-SMOKE_SEEDS = range(3_000)
-JOBS = min(4, os.cpu_count() or 1)
+SEEDS = range(3_000)  # `.ci/run` checks the laws on all of them, `make test` on the first 500
 
-
-def first_caught(bug: str) -> Outcome | None:
-    return next((outcome for outcome in (simulate(seed, bug) for seed in SMOKE_SEEDS) if outcome.law), None)
+# The first seeds that catch the bugs which few seeds catch; they are tried first. One that is out of date costs only time, and
+# `python -m tests.simulator --bug NAME` lists new ones.
+CAUGHT_BY = {
+    "late_owner_dispatches": 22,
+    "approval_of_another_output": 22,
+    "ahead_too_far": 25,
+    "rollback_lists_too_little": 30,
+    "children_lost_with_their_owner": 31,
+    "ahead_off_the_budget": 33,
+    "ahead_settled_for_nothing": 41,
+    "ahead_of_a_retry": 47,
+    "ahead_without_verdict": 56,
+    "parked_for_ever": 57,
+    "effect_repeated_by_the_next_owner": 67,
+    "reply_of_an_earlier_life": 68,
+    "named_time_not_heard": 75,
+    "workers_without_end": 80,
+    "owner_by_epoch_only": 86,
+    "ahead_settled_too_early": 91,
+    "late_verdict_after_rollback": 94,
+    "reservations_refunded_on_claim": 116,
+    "ahead_on_another_answer": 136,
+    "rollback_keeps_a_dependent": 142,
+    "repeat_never_reaches_people": 234,
+    "rewind_unnoticed": 488,
+}
 
 
 @pytest.mark.slow
-def test_every_law_holds_on_the_seeds_that_the_bugs_are_sought_on() -> None:
-    broken = [f"{one.what}\n  repeat it: {repeat_command(one.seed)}" for one in simulate_many(SMOKE_SEEDS, jobs=JOBS) if one.law]
-    assert not broken, "\n".join(broken)
-
-
-@pytest.mark.slow
-def test_every_planted_bug_is_caught_and_is_the_reason() -> None:
-    with ProcessPoolExecutor(JOBS) as pool:
-        caught = dict(zip(BUGS, pool.map(first_caught, BUGS), strict=True))
-    assert [bug for bug, outcome in caught.items() if outcome is None] == []
-    for bug, outcome in caught.items():
-        assert outcome is not None
-        assert "AttributeError" not in outcome.what, f"{bug} does not fit the code any more: {outcome.what}"
-        assert "TypeError" not in outcome.what, f"{bug} does not fit the code any more: {outcome.what}"
-        assert not simulate(outcome.seed).law, bug
-        assert simulate(outcome.seed, bug).what == outcome.what
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_caught_and_is_the_reason(bug: str) -> None:
+    seeds = sorted(SEEDS, key=lambda seed: seed != CAUGHT_BY.get(bug))
+    outcome = next((outcome for outcome in (simulate(seed, bug) for seed in seeds) if outcome.law), None)
+    assert outcome is not None
+    assert "AttributeError" not in outcome.what, f"it does not fit the code any more: {outcome.what}"
+    assert "TypeError" not in outcome.what, f"it does not fit the code any more: {outcome.what}"
+    assert not simulate(outcome.seed).law
+    assert simulate(outcome.seed, bug).what == outcome.what

@@ -26,7 +26,7 @@ QUICK_BUGS = ("act_before_persist", "no_owner_check", "commit_without_certificat
 
 @pytest.fixture(scope="module")
 def smoke() -> list[Outcome]:
-    return list(simulate_many(SMOKE_SEEDS, jobs=min(4, os.cpu_count() or 1)))
+    return list(simulate_many(SMOKE_SEEDS))
 
 
 def test_every_law_holds_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
