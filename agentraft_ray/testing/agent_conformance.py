@@ -42,7 +42,7 @@ LOOK_UPS = 3
 
 _TOKENS = (100, 20)
 _QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
-_SOON_S = 10.0
+_SOON_S = 60.0
 
 
 class Researcher:

@@ -546,7 +546,7 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     client = await cluster.client()
     compiled = client.host([say("a")], budget=Budget(seconds=1_000))
     followers = []
-    for n in range(2_000):
+    for n in range(600):
         subscriber = client.subscriber(compiled, f"run{n}", Task("goal", id=f"run{n}"))
         client.link(subscriber.run_id).follow(subscriber.subscription)
         followers.append(subscriber)

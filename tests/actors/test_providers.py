@@ -83,7 +83,7 @@ async def test_parked_runs_go_on_when_the_time_has_come_and_one_request_tries_fi
         return Reply(verdict=PASS)
 
     model.script = script
-    cluster = await start(verifiers=2, limits=replace(WAITS, verifier_hold_s=0.0))
+    cluster = await start(verifiers=2, limits=replace(WAITS, verifier_hold_s=0.0, lease_ttl_s=60.0))  # a lost lease repeats verdicts
     client = await cluster.client()
     compiled = client.host([draft()], judged_by(model, "limited"))
     runs = [await client.submit(compiled, "run0")]

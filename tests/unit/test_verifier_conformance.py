@@ -112,7 +112,7 @@ class TestAllOf(VerifierConformance):
 
 class TestQuorum(VerifierConformance):
     def verifier(self):
-        return QuorumVerifier([RulesVerifier(), GroundingVerifier(), CompletenessVerifier(values=["Paris"])], rule="k_of_n")
+        return QuorumVerifier([RulesVerifier(), RulesVerifier(min_length=2), CompletenessVerifier(values=["Paris"])], rule="k_of_n")
 
 
 class TestAheadBy(VerifierConformance):

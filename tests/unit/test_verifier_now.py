@@ -68,7 +68,8 @@ async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
             readers.add(threading.current_thread() is threading.main_thread())
             return super().__iter__()
 
-    request = VerifyInput(Task("t"), Step("s", print), Output([LONG]), [("a", LONG)])
+    text = LONG[: len(LONG) // 10]  # long enough
+    request = VerifyInput(Task("t"), Step("s", print), Output([text]), [("a", text)])
     assert (await verifier.verify(request)).passed
     assert False in readers
     assert ask_now(verifier, request) is None

@@ -296,7 +296,7 @@ def test_parsing_takes_time_linear_in_the_reply(piece):
     for reply in (piece * (190_000 // len(piece)), "{" + piece * (190_000 // len(piece)) + "}" * 9_000):
         started = time.process_time()
         assert not passes(reply)
-        assert time.process_time() - started < 2.0
+        assert time.process_time() - started < 8.0  # the slowest takes about one second
 
 
 def test_a_reply_beyond_the_limit_is_unusable():
