@@ -88,7 +88,18 @@ def _install(environment: Path, requirements: Path, words: Sequence[str], then: 
         pip = [str(python_of(environment)), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile", *call]
         subprocess.run(pip, timeout=_INSTALL_S_MAX, check=True)  # noqa: S603
     # On all cores, and also where Python is told to write no bytecode: vLLM without it takes twice as long to start, each time.
-    compiled = [str(python_of(environment)), "-m", "compileall", "-qq", "-j", "0", str(environment / "lib")]
+    # Nobody imports the tests that packages bring along.
+    compiled = [
+        str(python_of(environment)),
+        "-m",
+        "compileall",
+        "-qq",
+        "-j",
+        "0",
+        "-x",
+        "site-packages/.*/tests/",
+        str(environment / "lib"),
+    ]
     subprocess.run(compiled, timeout=_INSTALL_S_MAX, check=False)  # noqa: S603 - a package may hold a file for another Python
     stamp.write_text(wanted, encoding="utf-8")
 
