@@ -19,9 +19,8 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "quick"))
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # so a shell starts what runs in its background, and all that comes of it
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Ray gives its workers 15, at which they get a thirtieth of a core that another test wants too.
-os.environ.setdefault("RAY_worker_niceness", "0")
-os.environ.setdefault("RAY_raylet_start_wait_time_s", "200")  # on a busy machine, 30 s are too few
+# At Ray's 15, its workers get a thirtieth of a core that another test wants too. At 0, they hold up the start of other nodes.
+os.environ.setdefault("RAY_worker_niceness", "5")
 
 # Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More at a time would starve all others.
 RAY_GROUPS = {

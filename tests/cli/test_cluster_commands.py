@@ -36,7 +36,7 @@ def start(place: Path, *words: str) -> subprocess.Popen[str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "AGENTRAFT_"))}
     own = {"HOME": str(place), "RAY_TMPDIR": str(place), "RAY_USAGE_STATS_ENABLED": "0", "AGENTRAFT_VERIFIER_PROVIDER": "none"}
     command = [sys.executable, "-m", "agentraft_ray.cli", *words, "--json"]
-    env = {**kept, **own, "PYTHONPATH": str(ROOT), "RAY_worker_niceness": "0"}
+    env = {**kept, **own, "PYTHONPATH": str(ROOT), "RAY_worker_niceness": "5"}
     return subprocess.Popen(command, cwd=place, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 

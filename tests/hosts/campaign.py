@@ -77,7 +77,7 @@ class Campaign:
             "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
             "RAY_USAGE_STATS_ENABLED": "0",
             "RAY_raylet_start_wait_time_s": "300",  # on a busy machine
-            "RAY_worker_niceness": "0",  # at Ray's 15, all else on that machine would go first
+            "RAY_worker_niceness": "5",  # at Ray's 15, all else on that machine would go first
             **_HEALTH_CHECKS,
             **(_TLS if tls else {}),
         }

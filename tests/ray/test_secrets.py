@@ -63,7 +63,7 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp
             client.config_set("requirepass", SECRETS["password"])
         env = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")} | {
             "PYTHONPATH": str(ROOT),
-            "RAY_worker_niceness": "0",
+            "RAY_worker_niceness": "5",
             "RAY_TMPDIR": str(short_directory),
             "RAY_REDIS_ADDRESS": f"127.0.0.1:{of_ray.settings['port']}",
             "AGENTRAFT_STORE": f"redis://:{SECRETS['password']}@127.0.0.1:{of_logs.settings['port']}/0",

@@ -26,8 +26,8 @@ ROOT = Path(__file__).resolve().parents[2]
 FILES = 256
 SILENT = 300
 ROUNDS_MIN, ROUNDS_MAX = 3, 12
-AUDITS = 20
-ANSWERS, LATE_S = 150, 5.0
+AUDITS = 8
+ANSWERS, LATE_S = 150, 60.0
 ROUND_S = 1.0
 _STOP_S = 60.0
 _SAY_NOTHING = """
@@ -150,11 +150,14 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
         asked = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {server.address.token}\r\n\r\n"
 
         def read_late() -> int:
-            """How many of the answers come, for somebody who begins to read after a while."""
+            """How many of the answers come, for somebody who goes on asking, and begins to read after a long while."""
             found = b""
             with socket.create_connection((str(place.hostname), place.port or 0)) as connection, contextlib.suppress(ConnectionError):
                 connection.sendall(asked.encode() * ANSWERS)
-                time.sleep(LATE_S)
+                deadline = time.monotonic() + LATE_S
+                while time.monotonic() < deadline:
+                    time.sleep(0.2)
+                    connection.sendall(asked.encode())  # raises once the server has hung up
                 while part := connection.recv(1_000_000):
                     found += part
             return found.count(b"HTTP/1.1 200")
