@@ -53,7 +53,7 @@ _CONNECT_S = 5.0
 _FREED_S = 5.0
 _POLL_S = 0.1
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
-_DESCRIBE_S = 20.0
+_DESCRIBE_S = 60.0
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:

@@ -17,6 +17,7 @@ from agentraft_ray.verifier.prices import usd_of
 from agentraft_ray.verifier.prompt import compact
 
 __all__ = [
+    "AgentUnfinished",
     "Prompt",
     "book",
     "check_release",
@@ -38,6 +39,10 @@ _QUESTION_CHARS = 1_900
 
 _step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
 _booking = Lock()  # the callbacks of one step can come from several threads
+
+
+class AgentUnfinished(Exception):
+    """An agent has reached its limit of turns. What it would say then is a guess."""
 
 
 def current_step() -> StepContext:

@@ -16,17 +16,23 @@ from crewai.utilities.i18n import I18N_DEFAULT
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, current_step, prompt_of, recorded_here, step_function, tool_recorded_here
+from agentraft_ray.agents.adapter import (
+    AgentUnfinished,
+    Prompt,
+    book,
+    correction,
+    current_step,
+    prompt_of,
+    recorded_here,
+    step_function,
+    tool_recorded_here,
+)
 from agentraft_ray.pipeline import StepContext, StepFunction
 
-__all__ = ["AgentUnfinished", "crewai"]
+__all__ = ["crewai"]
 
 _SHOWN_CHARS = 1_900
 _LAST_WORD = I18N_DEFAULT.errors("force_final_answer")
-
-
-class AgentUnfinished(Exception):
-    """An agent has used up its iterations. What it would say now is a guess."""
 
 
 def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> StepFunction:

@@ -9,14 +9,19 @@ from typing import Any
 from smolagents import ChatMessage, MultiStepAgent, Tool
 from smolagents.models import TokenUsage, get_dict_from_nested_dataclasses
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, prompt_of, recorded_here, step_function, tool_recorded_here
+from agentraft_ray.agents.adapter import (
+    AgentUnfinished,
+    Prompt,
+    book,
+    correction,
+    prompt_of,
+    recorded_here,
+    step_function,
+    tool_recorded_here,
+)
 from agentraft_ray.pipeline import StepContext, StepFunction
 
-__all__ = ["AgentUnfinished", "smolagents"]
-
-
-class AgentUnfinished(Exception):
-    """The agent has used up its steps. What it says then has passed none of its checks."""
+__all__ = ["smolagents"]
 
 
 def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of, **options: Any) -> StepFunction:

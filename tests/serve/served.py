@@ -22,7 +22,7 @@ from agentraft_ray import (
     VerificationResult,
     VerifyInput,
 )
-from agentraft_ray.cluster.pipeline_references import offer
+from agentraft_ray.cluster.pipeline_references import load_reference
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.serve.auth import Approval, new_token
 from agentraft_ray.serve.server import Address, serving
@@ -198,7 +198,7 @@ async def served(
     async def opening() -> AsyncIterator[Services]:
         ledger = Ledger(kept, limits=LIMITS)
         ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.02
-        offers = {name: offer(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
+        offers = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
         host: Host = LocalHost(ledger, offers, runs_max=chosen.runs_max, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()
         await host.open()
         services = Services(ledger, host, chosen)

@@ -27,7 +27,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.cluster.pipeline_references import offer
+from agentraft_ray.cluster.pipeline_references import load_reference
 from agentraft_ray.cluster.settings import made
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.identity import digest
@@ -53,14 +53,17 @@ def refused(answer: httpx.Response, status: int, kind: str) -> str:
 
 
 def test_pipelines_that_a_log_cannot_tell_apart_are_not_served_together() -> None:
-    offers = {"careful": offer(f"{HERE}:memo"), "patient": offer(f"{HERE}:memo", settings=RunSettings(failure_threshold=9))}
+    offers = {
+        "careful": load_reference(f"{HERE}:memo"),
+        "patient": load_reference(f"{HERE}:memo", settings=RunSettings(failure_threshold=9)),
+    }
     with pytest.raises(InvalidConfig, match="'careful' and 'patient' have the same steps"):
         LocalHost(Ledger(InMemoryCheckpointStore()), offers)
 
 
 def test_a_pipeline_that_needs_processes_of_its_own_is_not_served_from_one() -> None:
     with pytest.raises(InvalidConfig, match="isolate= needs worker processes"):
-        LocalHost(Ledger(InMemoryCheckpointStore()), {"alone": offer(f"{HERE}:alone")})
+        LocalHost(Ledger(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
 
 
 # --- runs --------------------------------------------------------------------------------------------------------------------
