@@ -37,6 +37,7 @@ class LoadedPipeline(HostedPipeline):
         self.groups = tuple(
             group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate) for step in self.compiled.pipeline.block
         )
+        self.seconds = [1.0] * len(self.groups)  # how long each step takes: its latest time, or half of the estimate before if that is more
 
 
 class LiveRun(ActiveRun):

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from agentraft_ray.actors.pipelines import LiveRun
 from agentraft_ray.actors.rpc.messages import Answered, Reply, StepRequest, VerdictRequest
-from agentraft_ray.protocol.messages import AnyEvent, RunStep, VerdictReturned, Verify, WorkerLost
+from agentraft_ray.protocol.messages import AnyEvent, RunStep, StepReturned, VerdictReturned, Verify, WorkerLost
 from agentraft_ray.protocol.records import TaskRecord
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
@@ -16,13 +16,14 @@ __all__ = ["RemoteExecutor", "Requests"]
 _JUDGES_LOST_MAX = 3
 _TRAVELS_BYTES_MAX = 64 * 1024  # longer ones are read from the store on demand
 _TASK_BYTES_MAX = 16 * 1024
+_QUICK_S = 0.0002  # a message to a worker and its reply take about as much CPU
 _UNKNOWN = Cost(0, None, 0.0)
 
 
 class Requests(Protocol):
     """A pool of workers or verifiers. True from `cancel`: it was never sent; else its reply still comes."""
 
-    def send(self, request: StepRequest | VerdictRequest, *, alone: bool = False) -> None: ...
+    def send(self, request: StepRequest | VerdictRequest, *, alone: bool = False, is_quick: bool = False) -> None: ...
 
     def cancel(self, ticket: int) -> bool: ...
 
@@ -47,7 +48,8 @@ class RemoteExecutor:
         """See `Executor`."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
         request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, *_inputs(run, command.step), trace)
-        self._pool_of(hosted.groups[command.step % hosted.plan.width]).send(request, alone=command.fresh_worker)
+        place = command.step % hosted.plan.width
+        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.seconds[place] < _QUICK_S)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -74,6 +76,9 @@ class RemoteExecutor:
                 run, command, _ = found
                 run.calls.pop(command.call.number, None)
                 event = reply.event if isinstance(reply, Answered) else WorkerLost(command.call)
+                if type(event) is StepReturned:
+                    seconds, place = run.hosted.seconds, command.step % run.hosted.plan.width
+                    seconds[place] = max(event.cost.seconds, seconds[place] / 2)
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:

@@ -44,6 +44,7 @@ _REPLIES = list[Reply | StepWaits | SessionChanged]
 BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second exchange goes to a peer, unless they fill one: a message costs
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
+QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
 _IN_FLIGHT_MAX = 2  # one exchange is worked on while the next one is on its way
 
 
@@ -93,6 +94,7 @@ class Pool:
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
         self._is_gathering = False
+        self._are_quick = True  # all that wait in `queue`
 
     @property
     def peers(self) -> list[str]:
@@ -109,8 +111,10 @@ class Pool:
         """Requests that are with a peer or wait for one."""
         return self.waiting + sum(len(peer.open) for peer in self._peers)
 
-    def send(self, request: AnyRequest, *, alone: bool = False) -> None:
-        """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a peer that does nothing else."""
+    def send(self, request: AnyRequest, *, alone: bool = False, is_quick: bool = False) -> None:
+        """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a peer that does nothing else.
+        `is_quick`: its work takes less time than a message."""
+        self._are_quick = is_quick and (self._are_quick or not self.queue)
         (self.alone if alone else self.queue).append(request)
         if not self._is_waking:
             self._is_waking = True
@@ -183,8 +187,8 @@ class Pool:
         for number, peer in enumerate(free):
             if not self.queue:
                 break
-            share = -(-len(self.queue) // (len(free) - number))
-            peer.push([self.queue.popleft() for _ in range(min(share, BATCH_MAX, peer.room))])
+            part = max(-(-len(self.queue) // (len(free) - number)), QUICK_BATCH_MIN if self._are_quick else 1)
+            peer.push([self.queue.popleft() for _ in range(min(part, len(self.queue), BATCH_MAX, peer.room))])
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._gathered)

@@ -455,7 +455,8 @@ def _nothing(*_: object) -> None:
 
 
 _IN_FLIGHT_MAX = 2
-_GATHER_S = 0.003  # at most: the return of the batch before it sends the next one at once
+# A second batch is sent while one is in flight when it has so many appends, or has waited so long; else when the first one returns.
+_GATHER_RUNS, _GATHER_S = 64, 0.02
 
 
 class AppendQueue:
@@ -481,6 +482,7 @@ class AppendQueue:
         self._appended = appended or scheduler.appended
         self._in_flight = 0
         self._is_wanted = False
+        self._gathering: asyncio.TimerHandle | None = None
         self._is_flushing = False
         self._is_instant = appended is None and store.append_now([]) is not None
 
@@ -488,12 +490,11 @@ class AppendQueue:
         """Something came into the scheduler's `appends`."""
         if self._is_wanted or self._is_flushing or self._in_flight >= _IN_FLIGHT_MAX:
             return
-        self._is_wanted = True
-        loop = asyncio.get_running_loop()
-        if self._in_flight:  # a second batch while the first one is in flight: it cannot leave before, and may grow until then
-            loop.call_later(_GATHER_S, self._start)
-        else:
-            loop.call_soon(self._start)
+        if not self._in_flight or len(self._scheduler.appends) >= _GATHER_RUNS:
+            self._is_wanted = True
+            asyncio.get_running_loop().call_soon(self._start)
+        elif self._gathering is None:
+            self._gathering = asyncio.get_running_loop().call_later(_GATHER_S, self._start)
 
     def end(self, run: Any) -> None:
         """Append the end of a run when its children have been told to end. So a process that dies in between leaves none behind: the run
@@ -522,6 +523,9 @@ class AppendQueue:
 
     def _start(self) -> None:
         self._is_wanted = False
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
         if self._is_instant:
             self.after(_nothing)
         elif self._scheduler.appends and self._in_flight < _IN_FLIGHT_MAX:

@@ -29,7 +29,7 @@ class Requests:
     def __init__(self) -> None:
         self.sent: list[Any] = []
 
-    def send(self, request: Any, *, alone: bool = False) -> None:
+    def send(self, request: Any, *, alone: bool = False, is_quick: bool = False) -> None:
         self.sent.append(request)
 
     def cancel(self, ticket: int) -> bool:
@@ -59,6 +59,7 @@ class Hosted:
         self.plan = self.compiled.plan
         self.fingerprint = self.identity = self.plan.fingerprint
         self.groups = ("",)
+        self.seconds = [1.0]
         self.breakers = Breakers()
         self.counter = None
         self.answered: set[int] = set()
