@@ -19,6 +19,7 @@ from agentraft_ray.actors.rpc.client_messages import (
 from agentraft_ray.checkpoint.base import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.protocol.plan import Plan
+from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.logs import PendingAdmission, conflict, is_same
 
 __all__ = ["Admissions"]
@@ -27,7 +28,8 @@ __all__ = ["Admissions"]
 class Admissions:
     """Admits and claims new runs for a coordinator, as many as there is room for. `PendingRuns` continues runs that exist."""
 
-    def __init__(self, pending_runs: PendingRuns) -> None:
+    def __init__(self, pending_runs: PendingRuns, owner: Owner) -> None:
+        self._owner = owner
         self._pending_runs = pending_runs
         self._scheduler = pending_runs.scheduler
         self._pipelines = pending_runs.pipelines
@@ -93,6 +95,7 @@ class Admissions:
             PendingAdmission(self._logs, one.run_id, one.task, _plan(one, hosted), pending_runs.owner, one.trace)  # type: ignore[arg-type]
             for _, one, hosted in tasks
         ]
+        lapses = self._owner.lapses
         pending_runs.admitting += len(made)
         try:
             stored = await self._store.admit_many([admission.new for admission in made])
@@ -106,13 +109,16 @@ class Admissions:
             except AgentRaftError as error:
                 answers[at] = _refused(one.run_id, error)
                 if isinstance(answer, OUTAGES):  # it may be written, under a lease that keeps all others from it
-                    pending_runs.expect_closed(one.run_id)
+                    pending_runs.check_later(one.run_id)
                 continue
             answers[at] = SubmissionAccepted(one.run_id, admission.created)
-            if admission.is_claimed and one.run_id not in self._scheduler.runs and one.run_id not in pending_runs.pending:
+            is_ours = admission.is_claimed and self._owner.lapses == lapses  # else another coordinator may have taken it meanwhile
+            if is_ours and one.run_id not in self._scheduler.runs and one.run_id not in pending_runs.pending:
                 pending_runs.adopt(PendingRun(one.run_id, {client: one.listening}), hosted, admission.state, admission.trace)
-            else:
-                pending_runs.attach(one.run_id, client, one.listening, hosted)
+                continue
+            if admission.is_claimed:  # a recovery that is under way may have looked for it too early
+                pending_runs.check_later(one.run_id)
+            pending_runs.attach(one.run_id, client, one.listening, hosted)
         return answers
 
 

@@ -188,7 +188,7 @@ class CoordinatorActor(ControlledActor):
         self.pending_runs = PendingRuns(
             self.scheduler, self.pipelines, logs, self.subscriptions, self.owner.id, spec.runs_max, self.timings
         )
-        self.admissions = Admissions(self.pending_runs)
+        self.admissions = Admissions(self.pending_runs, self.owner)
         self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
         self.failover = Failover(
             self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.shards, self._disown, self.lease.is_late,

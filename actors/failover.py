@@ -120,15 +120,16 @@ class Failover:
     async def resume_ended(self) -> None:
         """Resume the runs that have finished here, but are open in the store: it has lost their ends, as a replica that became the primary
         without the last writes has. Also those that were admitted although the store did not answer."""
-        ended = self._pending_runs.ended
-        if not ended:
+        ended, unconfirmed = self._pending_runs.ended, self._pending_runs.unconfirmed
+        if not ended and not unconfirmed:
             return
-        open_runs = [run_id for run_id in await self._store.open_runs() if run_id in ended]
+        open_runs = [run_id for run_id in await self._store.open_runs() if run_id in ended or run_id in unconfirmed]
         for start in range(0, len(open_runs), _CHUNK):
             part = open_runs[start : start + _CHUNK]
             for run_id, meta in zip(part, await self._store.metas(part), strict=True):
                 if isinstance(meta, RunMeta) and meta.status == "open":
-                    del ended[run_id]
+                    ended.pop(run_id, None)
+                    unconfirmed.pop(run_id, None)
                     if self._pending_runs.recover([run_id]):
                         words = "run %s continues: the store has lost its end, or has admitted it without an answer"
                         _log.warning(words, run_id, extra={"run_id": run_id})

@@ -91,7 +91,9 @@ class PendingRuns:
         self.timings = timings or Timings()
         self.pending: dict[str, PendingRun] = {}
         self.stuck: dict[str, str] = {}  # runs whose pipeline is unknown here -> why
-        self.ended: OrderedDict[str, None] = OrderedDict()  # the newest runs of `expect_closed`
+        # The newest runs that `Failover` resumes if the store has them open. Apart, so that the many do not displace the few:
+        self.ended: OrderedDict[str, None] = OrderedDict()  # they have finished here
+        self.unconfirmed: OrderedDict[str, None] = OrderedDict()  # their admission may have claimed them for this coordinator
         self.known = AcknowledgedLogs(runs_max)
         self.recovery = Recovery(logs, owner, self.known)
         self.foreign: dict[str, PendingRun] = {}  # runs that a living owner works on
@@ -226,14 +228,17 @@ class PendingRuns:
             for client in live.clients:
                 self.subscriptions.put(client, failure_of(live.run_id, shut_down_error()))
         else:
-            self.expect_closed(live.run_id)
+            self._remember(self.ended, live.run_id)
         self.has_left.set()
 
-    def expect_closed(self, run_id: str) -> None:
-        """A run has finished here, or its admission got no answer. If the store has it open all the same, `Failover` resumes it."""
-        self.ended[run_id] = None
-        if len(self.ended) > self.runs_max:
-            self.ended.popitem(last=False)
+    def check_later(self, run_id: str) -> None:
+        """An admission may have claimed a run that is not driven here."""
+        self._remember(self.unconfirmed, run_id)
+
+    def _remember(self, runs: OrderedDict[str, None], run_id: str) -> None:
+        runs[run_id] = None
+        if len(runs) > self.runs_max:
+            runs.popitem(last=False)
 
     def fetch(self, pending_run: PendingRun) -> None:
         """Claim a pending run, and read its log, when its turn comes."""

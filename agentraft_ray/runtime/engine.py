@@ -33,6 +33,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.events import event_of, verdict_of
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import SCOPE
+from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import AcquirePermit, Announce, AnyEvent, CallStands, PermitDenied, PermitGranted, StepCalled
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import Record, RolledBack, RunParked, StepCommitted, TaskRecord, Wait, is_for_people
@@ -44,7 +45,7 @@ from agentraft_ray.runtime.commands import end_unattended
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.executor import LocalExecutor, StepRunner
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs, changed_between
+from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs, append_entry, changed_between
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
@@ -300,7 +301,7 @@ class LocalEngine:
         """Runs advance together where other steps are about to start: after some of these, or when one of them waits."""
         self.scheduler.feed(run, event, step)
         self._fed += 1
-        if self._fed >= _TOGETHER_MAX or not self._executor.pool.queued:
+        if self._fed >= _TOGETHER_MAX or not self._executor.pool.queued or run.calls:  # its other calls may have to be cancelled
             self._advance()
         elif self._fed == 1:
             asyncio.get_running_loop().call_soon(self._advance)
@@ -481,7 +482,7 @@ class LocalRuns:
         if self.environment.children is not None:
             await self.environment.children.close()
 
-    # --- one life ------------------------------------------------------------------------------------------------------------
+    # --- one epoch -----------------------------------------------------------------------------------------------------------
 
     async def _run(self, run_id: str, started: float, sink: EventSink | None, task: TaskRecord | None = None) -> RunResult:
         """`run`, but errors of the store are raised as long as the run is not driven. A `task` is admitted first."""
@@ -493,7 +494,7 @@ class LocalRuns:
             async with turn:
                 await environment.owner.enter()
                 try:
-                    new = None if task is None else await environment.logs.admit(run_id, task, environment.plan, environment.owner.id)
+                    new = None if task is None else await self._admit(run_id, task)
                     is_ours = (new is not None and new.created) or self.recovery.known.get(run_id) is not None
                     result = await self._claim_and_drive(run_id, started, sink, new)
                     has_succeeded = result.success
@@ -510,6 +511,32 @@ class LocalRuns:
             self._under_way -= 1
             if not self._under_way:
                 self._all_done.set()
+
+    async def _admit(self, run_id: str, task: TaskRecord) -> PendingAdmission:
+        """Admit and claim a run in one write."""
+        environment, owner = self.environment, self.environment.owner
+        lapses = owner.lapses
+        try:
+            new = await environment.logs.admit(run_id, task, environment.plan, owner.id)
+        except asyncio.CancelledError:
+            with contextlib.suppress(AgentRaftError, TimeoutError):
+                async with asyncio.timeout(environment.limits.drain_s):
+                    await self._release_new(run_id, task)
+            raise
+        if owner.lapses != lapses:  # the lease had ended meanwhile: the run may have another owner by now
+            new.is_claimed = False
+        return new
+
+    async def _release_new(self, run_id: str, task: TaskRecord) -> None:
+        """Park a run whose admission was cancelled. It may be written all the same, under a lease that keeps all others from it."""
+        logs = self.environment.logs
+        await logs.admit(run_id, task, self.environment.plan)  # answered after the first one
+        state = await logs.fold(run_id)
+        if state.token.owner == self.environment.owner.id:
+            machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
+            machine.drain(time.time())
+            if (ready := machine.take_ready()) is not None:
+                await logs.store.append(append_entry(run_id, ready, logs.cipher))
 
     async def _claim_and_drive(self, run_id: str, started: float, sink: EventSink | None, new: PendingAdmission | None) -> RunResult:
         rewound = ""

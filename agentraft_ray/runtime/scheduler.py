@@ -330,7 +330,7 @@ class Scheduler(Generic[R]):
 
         All runs take each stage together: the interpreter is a fifth faster when it repeats the same code.
         """
-        while self._due:
+        while self._due or self._verdicts:
             if self._verdicts:
                 verdicts, self._verdicts = self._verdicts, []
                 for run, event, step in verdicts:
@@ -545,7 +545,7 @@ class AppendQueue:
             self._appended(taken, answers)
         finally:
             self._in_flight -= 1
-            if self._scheduler.appends and not self._in_flight:
+            if self._scheduler.appends and not self._in_flight and not self._is_wanted:
                 self._start()
             elif self._scheduler.appends:
                 self.want()

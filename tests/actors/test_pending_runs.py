@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
@@ -704,3 +705,29 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
     actor.owner._renewed_at = asyncio.get_running_loop().time()  # it is renewed after all
     await until(lambda: cluster.tally.count("b") == 1, "b is sent when the lease is fresh")
     assert (await client.result(subscriber)).success
+
+
+async def test_a_run_that_is_taken_before_its_admission_is_answered_starts_nothing_here(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, actor, ran = await cluster.client(), cluster.actor(SHARD), list[str]()
+    admit_many, logs = actor.store.admit_many, actor.pending_runs.logs
+
+    async def answered_late(admissions: Any) -> Any:
+        answers = await admit_many(admissions)
+        await logs.store.renew_lease("successor", 60.0)
+        while (meta := await logs.meta("run")).token.owner != "successor":
+            await logs.store.release_lease(actor.owner.id)
+            await logs.claim("run", "successor", meta, 0)
+        actor.owner.lapses += 1
+        await until(lambda: not actor.lease.is_late(), "it has looked which runs are still its own")
+        return answers
+
+    async def work(ctx: StepContext) -> str:
+        ran.append(ctx.run_id)
+        return "done"
+
+    monkeypatch.setattr(actor.store, "admit_many", answered_late)
+    await client.submit(client.host([Step("work", work)]), "run")
+    await until(lambda: "run" in actor.pending_runs.foreign, "it follows the run of the other owner")
+    assert not ran

@@ -115,3 +115,69 @@ async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_
     engine._tick()  # it goes on: the time of its retry has come
     assert (await first).success
     assert ran == ["here 0", "there 1"]
+
+
+class AnswersLate(InMemoryCheckpointStore):
+    """Writes the admission of run "r" at once, and answers the first time when `answers` is set."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written, self.answers = asyncio.Event(), asyncio.Event()
+
+    async def admit_many(self, admissions: Any) -> Any:
+        answers = await super().admit_many(admissions)
+        if admissions[0].run_id == "r" and not self.written.is_set():
+            self.written.set()
+            await self.answers.wait()
+        return answers
+
+
+async def test_a_run_that_is_taken_before_its_admission_is_answered_is_not_run_twice() -> None:
+    store, ran = AnswersLate(), list[str]()
+
+    async def work(ctx: StepContext) -> str:
+        ran.append(ctx.run_id)
+        return "done"
+
+    here, there = (wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2))
+    first = asyncio.create_task(here.run(Task("t", id="r")))
+    await store.written.wait()
+    store.table.leases.clear()
+    assert (await there.run(Task("t", id="r"))).success
+    (await here._open()).owner.lapses += 1  # as its next renewal notices
+    store.answers.set()
+    assert (await first).success
+    assert ran == ["r"]
+
+
+async def test_a_run_whose_caller_is_cancelled_during_its_admission_is_free_for_others() -> None:
+    store, gate = AnswersLate(), asyncio.Event()
+
+    async def work(ctx: StepContext) -> str:
+        if ctx.run_id == "long":
+            await gate.wait()
+        return "done"
+
+    here, there = (wrap(Pipeline([Step("work", work)]), store=store, limits=LIMITS) for _ in range(2))
+    keeps_the_lease, cancelled = (asyncio.create_task(here.run(Task("t", id=run_id))) for run_id in ("long", "r"))
+    await store.written.wait()
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    assert (await asyncio.wait_for(there.resume("r"), 5)).success
+    gate.set()
+    assert (await keeps_the_lease).success
+
+
+async def test_a_step_that_has_not_started_when_its_run_fails_never_does() -> None:
+    ran = list[str]()
+
+    async def fails(ctx: StepContext) -> str:
+        raise ValueError("no")
+
+    async def pays(ctx: StepContext) -> str:
+        ran.append("paid")
+        return "paid"
+
+    pipeline = Pipeline([Step("fails", fails, after=(), max_retries=0), Step("pays", pays, after=())])
+    assert not (await wrap(pipeline, store="memory").run(Task("t"))).success
+    assert not ran
