@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import msgspec
-from ray.util import metrics as ray_metrics
 
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.runtime.import_paths import import_object
@@ -175,6 +174,8 @@ class RayMeter(Meter):
     def _ray(self, metric: Metric) -> Any:
         made = self._made.get(metric.name)
         if made is None:
+            from ray.util import metrics as ray_metrics  # noqa: PLC0415 - commands load this file before they have told Ray its token
+
             words: dict[str, Any] = {"description": metric.about, "tag_keys": (*metric.labels, _DEPLOYMENT)}
             if metric.kind == "histogram":
                 made = ray_metrics.Histogram(metric.name, boundaries=list(metric.buckets), **words)

@@ -327,7 +327,7 @@ def _parser() -> argparse.ArgumentParser:
 def report(found: Comparison) -> Iterator[str]:
     """The comparison for people, in 80 columns."""
     machine = found.machine
-    yield f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before the start and {found.load_after:.1f} at the end"
+    yield paragraph(f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before and {found.load_after:.1f} at the end", "  ")
     yield f"{machine.python}; {machine.disk} with {machine.fsync_us:,.0f} us per fdatasync; measured in {found.seconds:,.0f} s"
     if max(machine.load, found.load_after) > machine.cores * _LOAD_PER_CORE_MAX:
         yield paragraph("others used this machine while it was measured: these figures say little, measure again when it is free")

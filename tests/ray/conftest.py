@@ -89,6 +89,14 @@ def short_directory() -> Iterator[Path]:
     _remove(place)
 
 
+@pytest.fixture(scope="module")
+def module_directory() -> Iterator[Path]:
+    """The same for the tests of one file."""
+    place = Path(tempfile.mkdtemp(prefix="arm", dir="/tmp"))
+    yield place
+    _remove(place)
+
+
 def _remove(place: Path) -> None:
     """With its server, which coordinators of this program use until it ends."""
     server = EmbeddedServer(place).pid

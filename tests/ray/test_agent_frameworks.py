@@ -26,9 +26,9 @@ only_with_all = pytest.mark.skipif(find_spec("crewai") is None, reason="`make te
 
 
 @pytest.fixture(scope="module")
-def own(nodes: Any, directory: Path) -> Iterator[Cluster]:
+def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
     """A deployment whose worker may be killed."""
-    with Cluster.launch(name="adapters", directory=directory, workers=1, worker_cpus=0.25, num_cpus=None) as found:
+    with Cluster.launch(name="adapters", directory=module_directory, workers=1, worker_cpus=0.25, num_cpus=None) as found:
         yield found
 
 

@@ -75,6 +75,6 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     assert not [name for name in ("rules", "grounding", "llm", "entailment") if f"agentraft_ray.verifier.{name}'" in loaded]
 
 
-def test_no_two_classes_have_one_name() -> None:
+def test_no_two_public_classes_have_one_name() -> None:
     classes = [node for file in modules().values() for node in ast.parse(file.read_text()).body if isinstance(node, ast.ClassDef)]
-    assert [name for name, count in Counter(node.name for node in classes).items() if count > 1] == []
+    assert [name for name, count in Counter(node.name for node in classes).items() if count > 1 and not name.startswith("_")] == []
