@@ -83,14 +83,14 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Pr
     The goal of the task and its inputs get room first, then earlier outputs, the nearest ones first; older ones are not loaded.
     """
     step_goal = visible(request.step.goal or f"(none given; the step is named {request.step.name})")
-    task_goal, room, cut = _fit(visible(request.task.goal), context_chars)
-    inputs, room, more = _fit(visible(render(request.task.inputs)), room)
+    task_goal, room, cut = _fit(request.task.goal, context_chars)
+    inputs, room, more = _fit(render(request.task.inputs), room)
     cut += more
     earlier: list[tuple[str, str]] = []
     for step, output in reversed(request.history):
         if room == 0:
             break
-        text, room, more = _fit(visible(render(output)), room)
+        text, room, more = _fit(render(output), room)
         cut += more
         earlier.append((visible(step), text))
     unseen = len(request.history) - len(earlier)
@@ -124,11 +124,13 @@ def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int =
 
 
 def _fit(text: str, room: int) -> tuple[str, int, int]:
-    """(what fits, with a mark where it is cut; the room that is left; the characters that were cut)."""
-    if len(text) <= room:
-        return text, room - len(text), 0
-    cut = len(text) - room
-    return f"{text[:room]}\n[{cut} characters left out]", 0, cut
+    """(what fits as `visible` text, with a mark where it is cut; the room that is left; the characters that were cut)."""
+    head = text[: 2 * room + 1]  # making megabytes visible would hold up all other threads for a second
+    shown = visible(head)
+    cut = max(0, len(shown) - room) + len(text) - len(head)
+    if not cut:
+        return shown, room - len(shown), 0
+    return f"{shown[:room]}\n[{cut} characters left out]", 0, cut
 
 
 RENDERING_VERSION = "5"
