@@ -5,7 +5,7 @@ VENV_TRAIN ?= .venv-train
 SEEDS ?= 10000
 FROM ?= 0
 ARGS ?=
-JOBS ?= 3
+JOBS ?= 2
 
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -30,10 +30,10 @@ $(READY): pyproject.toml constraints.txt
 run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")
 	@$(BIN)/python -m examples.audit_documents $(ARGS)
 
-# More processes than cores, since live processes often wait for each other; tests/conftest.py orders the work.
+# tests/conftest.py orders the work. More processes than cores were no faster, and made tests of live processes miss their deadlines.
 # Plugins by name: pytest would compile anew every package that has one, to rewrite its assertions. It warns that xdist's
 # processes have imported xdist before it could.
-test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=3 processes (ARGS="-k name ...")
+test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=2 processes (ARGS="-k name ...")
 	@$(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p rerunfailures -p xdist.plugin \
 		-W ignore::pytest.PytestAssertRewriteWarning -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
 
