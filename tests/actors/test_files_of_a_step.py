@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from tests.actors.local_cluster import LocalCluster
 
-IN_ONE_PROCESS, ON_A_CLUSTER = 40, 62  # today; lower them when files merge
+IN_ONE_PROCESS, ON_A_CLUSTER = 35, 55  # today; lower them when files merge
 
 
 async def greet(ctx: StepContext) -> str:
@@ -36,11 +36,19 @@ def traced() -> Iterator[set[str]]:
         sys.setprofile(None)
 
 
+async def files_of(run: Callable[[str], Awaitable[RunResult]]) -> set[str]:
+    """What each of some runs passes: without set-up, heartbeats and reports, which do not come with a step."""
+    seen = []
+    for number in range(6):
+        with traced() as files:
+            assert (await run(f"run{number}")).success
+        seen.append(files)
+    return set.intersection(*seen)
+
+
 async def test_a_step_in_one_process() -> None:
     async with wrap(Pipeline([Step("greet", greet)], name="greeting"), verifier=RulesVerifier()) as coordinator:
-        assert (await coordinator.run(Task("first"))).success
-        with traced() as files:
-            assert (await coordinator.run(Task("second"))).success
+        files = await files_of(lambda run_id: coordinator.run(Task("goal", id=run_id)))
     assert len(files) <= IN_ONE_PROCESS, sorted(files)
 
 
@@ -48,11 +56,5 @@ async def test_a_step_in_one_process() -> None:
 async def test_a_step_on_a_cluster(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([Step("greet", greet)])
-    assert (await client.run(compiled, "first")).success
-    seen = []
-    for number in range(5):
-        with traced() as files:
-            assert (await client.run(compiled, f"run{number}")).success
-        seen.append(files)
-    files = set.intersection(*seen)  # without heartbeats and reports, which come with time and not with a step
+    files = await files_of(lambda run_id: client.run(compiled, run_id))
     assert len(files) <= ON_A_CLUSTER, sorted(files)
