@@ -87,6 +87,10 @@ class Researcher:
         self._is_over = True
         await self._entered.aclose()
 
+    def at_exit(self, close: Callable[[], Awaitable[None]]) -> None:
+        """Have something closed when the test is over, before the servers end."""
+        self._entered.push_async_callback(close)
+
     def run_id(self, topic: str) -> str:
         """Of the run about `topic`. Tests on a cluster share its store."""
         return f"{topic}-{self.name}"
@@ -227,7 +231,9 @@ class AgentConformance:
         where: dict[str, Any] = {"store": desk.store, "limits": _QUICK}
         if self.cluster is not None:
             fn, where = _for_workers(fn, type(self), desk), {"cluster": self.cluster}
-        return wrap(Pipeline([Step("agent", fn, **options)], f"conformance {desk.name}"), verifier=verifier or RulesVerifier(), **where)
+        made = wrap(Pipeline([Step("agent", fn, **options)], f"conformance {desk.name}"), verifier=verifier or RulesVerifier(), **where)
+        desk.at_exit(made.close)
+        return made
 
     async def run(self, desk: Researcher, topic: str, **options: Any) -> RunResult:
         """The result of a run about `topic`."""
