@@ -465,6 +465,9 @@ class _Way:
     def sent(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Have the host's event loop do something, from another thread."""
         calls = self.calls
+        if calls._is_over:  # and its event loop may have ended
+            work.close()
+            raise AttemptOver
         done = asyncio.run_coroutine_threadsafe(work, calls._loop)
         calls._waiting.add(done)
         done.add_done_callback(calls._waiting.discard)

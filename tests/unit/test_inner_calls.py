@@ -982,3 +982,19 @@ async def test_cancelling_a_run_that_nobody_drives_ends_its_children() -> None:
     await coordinator.close()
     assert await Ledger(desk.store).cancel("r")
     assert [row.outcome for row in desk.store.table.runs.values()] == ["cancelled", "cancelled"]
+
+
+def test_a_call_that_returns_after_its_event_loop_has_ended_finds_its_attempt_over() -> None:
+    returns, has_ended, raised = threading.Event(), threading.Event(), list[str]()
+
+    def agent(ctx: StepContext) -> None:
+        try:
+            ctx.call(returns.wait, name="slow")
+        except BaseException as error:
+            raised.append(type(error).__name__)
+        has_ended.set()
+
+    assert not asyncio.run(Desk().coordinator(Step("agent", agent, timeout_s=0.2, max_errors=0)).run(Task("t"))).success
+    returns.set()
+    assert has_ended.wait(10.0)
+    assert raised == ["AttemptOver"]
