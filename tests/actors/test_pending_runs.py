@@ -583,16 +583,22 @@ async def test_a_drained_shard_leaves_its_runs_to_another_cluster(start: Start, 
     await other.check(*[f"run{n}" for n in range(5)], "waits")
 
 
-async def test_what_arrives_while_a_shard_drains_is_not_begun(cluster: LocalCluster) -> None:
-    client = await cluster.client()
+async def test_what_arrives_while_a_shard_drains_is_not_begun(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    client, actor, answers = await cluster.client(), cluster.actor(SHARD), asyncio.Event()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "before")).success
-    store = cluster.freeze(STORE)
+    admit_many = actor.store.admit_many
+
+    async def held_up(admissions: Any) -> Any:
+        await answers.wait()
+        return await admit_many(admissions)
+
+    monkeypatch.setattr(actor.store, "admit_many", held_up)
     submitting = [asyncio.create_task(client.submit(compiled, f"run{n}")) for n in range(3)]
-    await until(lambda: cluster.actor(SHARD).pending_runs.held, "the admission")
-    draining = asyncio.create_task(cluster.actor(SHARD).shut_down())
-    await asyncio.sleep(0.02)
-    cluster.thaw(store)
+    await until(lambda: actor.pending_runs.admitting == 3, "the admission")
+    draining = asyncio.create_task(actor.shut_down())
+    await until(lambda: actor.scheduler.is_draining, "it drains")
+    answers.set()
     assert await draining == 0
     for one in submitting:
         await one
