@@ -123,7 +123,7 @@ _VALUES_MAX = 128  # that wait in one histogram
 
 
 class _RayDistribution(Distribution):
-    """Passes the values on in batches, so that no reply waits for it; Ray keeps the buckets."""
+    """A histogram whose values go to Ray in batches; Ray keeps the buckets."""
 
     __slots__ = ("_observe", "_tags", "_values")
 

@@ -16,7 +16,7 @@ __all__ = ["RemoteExecutor", "Requests"]
 _JUDGES_LOST_MAX = 3
 _TRAVELS_BYTES_MAX = 64 * 1024  # longer ones are read from the store on demand
 _TASK_BYTES_MAX = 16 * 1024
-_QUICK_S = 0.0002  # a message to a worker and its reply take about as much CPU
+_QUICK_S = 0.0002  # steps that take less are sent to one worker together; see decision 0033
 _UNKNOWN = Cost(0, None, 0.0)
 
 
@@ -48,8 +48,8 @@ class RemoteExecutor:
         """See `Executor`."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
         request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, *_inputs(run, command.step), trace)
-        place = command.step % hosted.plan.width
-        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.seconds[place] < _QUICK_S)
+        is_quick = hosted.seconds[command.step % hosted.plan.width] < _QUICK_S
+        self._pool(run, command).send(request, alone=command.fresh_worker, is_quick=is_quick)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""

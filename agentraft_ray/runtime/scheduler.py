@@ -59,14 +59,14 @@ def _instant_verdict(
 ) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
     hosted = run.hosted
-    compiled, place = hosted.compiled, step % hosted.plan.width
+    compiled = hosted.compiled
     judged = compiled.pipeline.steps[step]
     if callable(judged.needs_approval):  # a user's function, which is a verifier's to ask
         return None
-    verifier = compiled.verifiers[place]
+    verifier = compiled.verifier_of(step)
     try:
         try:
-            output = compiled.output_types[place].decode(data, is_new=True)
+            output = run.outputs.judged(step, data)
         except OutputMismatch as error:
             return hosted.checked(misfit_verdict(error))
         if len(data) > _SHORT_BYTES and is_long(output):
@@ -78,7 +78,7 @@ def _instant_verdict(
 
 
 def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
-    """The same about the speculative outputs that were made from `data`, up to the first one that does not pass."""
+    """The instant verdicts about the speculative outputs that were made from `data`, up to the first one that does not pass."""
     near: dict[int, bytes] = {}
     for step, output in follow(run.hosted.plan, command.step, data, command.ahead, near):
         verdict = _instant_verdict(run, step, 0, output, near, command.timeout_s)
@@ -328,7 +328,7 @@ class Scheduler(Generic[R]):
     def advance(self) -> None:
         """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
 
-        All runs take each stage together: the interpreter is a fifth faster when it repeats the same code.
+        All runs take each stage together: their permits, their verdicts, their appends.
         """
         while self._due or self._verdicts:
             if self._verdicts:
