@@ -30,14 +30,14 @@ $(READY): pyproject.toml constraints.txt
 run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")
 	@$(BIN)/python -m examples.audit_documents $(ARGS)
 
-# tests/conftest.py orders the work. More processes than cores were no faster, and made tests of live processes miss their deadlines.
+# tests/conftest.py orders the work. One process for each core: a busy machine makes tests of live processes miss their deadlines.
 # Plugins by name: pytest would compile anew every package that has one, to rewrite its assertions. It warns that xdist's
 # processes have imported xdist before it could.
 test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=2 processes (ARGS="-k name ...")
 	@$(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p rerunfailures -p xdist.plugin \
 		-W ignore::pytest.PytestAssertRewriteWarning -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
 
-quick: $(READY) ## run the unit tests alone, in seconds
+quick: $(READY) ## run the unit tests alone
 	@$(BIN)/python -m pytest tests/unit -q $(ARGS)
 
 lint: $(READY) ## check style and formatting
