@@ -1,5 +1,5 @@
 """What all providers share: the settings of a request, the form of an answer, the JSON schema of a verdict, and the mapping of errors to
-`VerifierFault`."""
+`VerifierFault`. The list of providers is in `registry.py`."""
 
 from __future__ import annotations
 

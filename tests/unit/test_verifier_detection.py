@@ -4,8 +4,8 @@ import warnings
 
 import pytest
 
-from agentraft_ray import providers
 from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.providers import registry
 from agentraft_ray.verifier import DEFAULT_MODELS, detect
 
 AWS = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
@@ -16,7 +16,7 @@ def installed(monkeypatch):
     """Says which packages there are; all of them at first."""
     found = {"boto3", "openai", "anthropic", "google.genai"}
     monkeypatch.setattr("importlib.util.find_spec", lambda name: object() if name in found else None)
-    monkeypatch.setattr(providers, "_warned", set())
+    monkeypatch.setattr(registry, "_warned", set())
     return found
 
 
