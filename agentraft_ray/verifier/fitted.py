@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import hashlib
 import math
 import os
@@ -17,14 +16,14 @@ import msgspec
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import Cost, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import VerifyInput, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.content import windows
 from agentraft_ray.verifier.entailment import ModelName, hint_about, missing_packages, passages, worst_claim
 from agentraft_ray.verifier.prompt import compact, request_text
+from agentraft_ray.verifier.threshold import ThresholdVerifier
 
 if TYPE_CHECKING:
     import numpy as np
@@ -84,7 +83,7 @@ class Heads(msgspec.Struct, frozen=True):
         return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
 
 
-class FittedVerifier(Verifier):
+class FittedVerifier(ThresholdVerifier):
     """Judges steps by the heads in a file of ``agentraft verifier fit``. It abstains on steps without one.
 
     An output is rejected when the probability that it is right is under `pass_threshold`. The hint names the claim that fits least to what
@@ -97,15 +96,8 @@ class FittedVerifier(Verifier):
         self, heads: str | os.PathLike[str] | Heads, *, pass_threshold: float | None = None, calibration: Calibration | None = None
     ) -> None:
         self._heads = heads if isinstance(heads, Heads) else Heads.load(heads)
-        if calibration is not None and pass_threshold not in (None, calibration.threshold):
-            raise InvalidConfig(f"pass_threshold={pass_threshold} and a calibration for {calibration.threshold} contradict each other")
-        wanted = calibration.threshold if calibration is not None else pass_threshold
-        self._threshold = _probability(0.5 if wanted is None else wanted)
         self._model = ModelName(self._heads.model, self._heads.revision)
-        self.calibration: Calibration | None = None
-        if calibration is not None:
-            calibration.check(self)
-            self.calibration = calibration
+        self._set_threshold(pass_threshold, calibration)
 
     @settable
     def name(self) -> str:
@@ -115,22 +107,6 @@ class FittedVerifier(Verifier):
     def identity(self) -> str:
         calibration = f", calibration={self.calibration.version}" if self.calibration else ""
         return f"{self.name}({self._model}, pass_threshold={self._threshold:g}{calibration})"
-
-    @property
-    def pass_threshold(self) -> float:
-        return self._threshold
-
-    def at_threshold(self, threshold: float) -> Self:
-        other = copy.copy(self)
-        other._threshold, other.calibration = _probability(threshold), None
-        return other
-
-    @property
-    def uncalibrated(self) -> Self:
-        return self.at_threshold(self._threshold)
-
-    def calibrations(self, criticality: Criticality) -> tuple[Calibration | None, ...]:
-        return (self.calibration,)
 
     def missing(self) -> tuple[str, ...]:
         return missing_packages()
@@ -159,12 +135,6 @@ class FittedVerifier(Verifier):
         return VerificationResult.fail(
             head.error_type, confidence=1.0 - right, hint=hint_about(worst), evidence=(f"least supported: {worst}",), **facts
         )
-
-
-def _probability(threshold: float) -> float:
-    if not 0.0 <= threshold <= 1.0:
-        raise InvalidConfig(f"a threshold is a probability from 0 to 1, not {threshold}")
-    return threshold
 
 
 def right_shares(model: ModelName, head: Head, requests: Sequence[VerifyInput]) -> np.ndarray:

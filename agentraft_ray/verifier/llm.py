@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import os
 import time
@@ -14,7 +13,6 @@ import msgspec
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.providers import (
     DEFAULT_MODELS,
     LOCAL,
@@ -36,6 +34,7 @@ from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
 from agentraft_ray.verifier.prices import OWN_CALL, Billing, PriceTable
 from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, SYSTEM, PromptContext, question, user_prompt
+from agentraft_ray.verifier.threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier.untrusted_text import visible
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
@@ -47,10 +46,9 @@ _REASON_CHARS_MAX = 500
 _DEADLINE_S = Limits().verifier_timeout_s
 _ANSWERS_BY = 0.98
 _LONG_CHARS = 100_000  # what is longer is made visible in a thread
-_THRESHOLD = 0.5
 
 
-class LLMVerifier(Verifier):
+class LLMVerifier(ThresholdVerifier):
     """Asks a language model for a verdict; a reply that cannot be parsed strictly is a fault, never a pass.
 
     `complete_fn(system, user)` replaces the network call; it returns the reply as text, as a `Completion` with its tokens, or a
@@ -78,7 +76,7 @@ class LLMVerifier(Verifier):
         region: str | None = None,
         temperature: float | None = 0.0,
         max_tokens: int = 400,
-        pass_threshold: float = _THRESHOLD,
+        pass_threshold: float = DEFAULT_THRESHOLD,
         complete_fn: CompleteFunction | None = None,
         base_url: str | None = None,
         limits: ProviderLimits | None = None,
@@ -96,8 +94,6 @@ class LLMVerifier(Verifier):
             raise InvalidConfig(f"unknown provider {provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
         if base_url is not None and model is None:
             raise InvalidConfig(f"which model is served at {base_url}? Pass model=")
-        if calibration is not None and pass_threshold not in (_THRESHOLD, calibration.threshold):
-            raise InvalidConfig(f"pass_threshold={pass_threshold} and a calibration for {calibration.threshold} contradict each other")
         if not 0.0 <= pass_threshold <= 1.0 or max_tokens < 1 or windows_max < 1 or context_chars < 0:
             raise InvalidConfig(f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive limits")
         if not 0 <= window_overlap_chars < window_chars // 2:
@@ -108,7 +104,6 @@ class LLMVerifier(Verifier):
         self._api_key = api_key
         self._temperature = temperature
         self._max_tokens = max_tokens
-        self._pass_threshold = float(pass_threshold)
         self._complete_fn = complete_fn
         self._context_chars = context_chars
         self._window = (window_chars, window_overlap_chars)
@@ -120,12 +115,7 @@ class LLMVerifier(Verifier):
         if complete_fn is None:
             answer_tokens = self._config.tokens_max(traits_of(provider, self.model, compatible=base_url is not None))
         self._billing = Billing(provider, self.model, answer_tokens, prices, base_url)
-        self.calibration: Calibration | None = None
-        if calibration is not None:
-            if calibration.threshold is not None:
-                self._pass_threshold = calibration.threshold
-            calibration.check(self)
-            self.calibration = calibration
+        self._set_threshold(None if pass_threshold == DEFAULT_THRESHOLD else pass_threshold, calibration)
 
     @classmethod
     def bedrock(cls, model: str | None = None, *, region: str | None = None, **options: Any) -> Self:
@@ -155,27 +145,9 @@ class LLMVerifier(Verifier):
     def identity(self) -> str:
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, max_tokens={self._max_tokens},"
-            f" pass_threshold={self._pass_threshold}, window={self._window}, context={self._context_chars}"
+            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}"
             f"{f', calibration={self.calibration.version}' if self.calibration else ''})"
         )
-
-    @property
-    def pass_threshold(self) -> float:
-        return self._pass_threshold
-
-    def at_threshold(self, threshold: float) -> Self:
-        if not 0.0 <= threshold <= 1.0:
-            raise InvalidConfig(f"a threshold is a confidence from 0 to 1, not {threshold}")
-        other = copy.copy(self)
-        other._pass_threshold, other.calibration = float(threshold), None
-        return other
-
-    @property
-    def uncalibrated(self) -> Self:
-        return self.at_threshold(self._pass_threshold)
-
-    def calibrations(self, criticality: Criticality) -> tuple[Calibration | None, ...]:
-        return (self.calibration,)
 
     def missing(self) -> tuple[str, ...]:
         if self._complete_fn is not None:
@@ -262,7 +234,7 @@ class LLMVerifier(Verifier):
         return await complete(self._config, system, user, timeout_s)
 
     def _rejects(self, judgement: Judgement) -> bool:
-        return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._pass_threshold
+        return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
 
     def _not_passed(
         self, judgement: Judgement | ParseFailure | VerifierFault | BudgetExhausted, facts: dict[str, Any]
@@ -279,7 +251,7 @@ class LLMVerifier(Verifier):
             return VerificationResult(False, error_type, 0.0, reasoning=judgement.reason, kind=VerdictKind.FAULT, failure=failure, **facts)
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
-            reasoning = f"passed with a confidence of {judgement.confidence}, under {self._pass_threshold}. {judgement.reasoning}"
+            reasoning = f"passed with a confidence of {judgement.confidence}, under {self._threshold}. {judgement.reasoning}"
             return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:_TEXT_CHARS_MAX], **facts)
         return VerificationResult.fail(
             judgement.error_type, hint=_cut(judgement.hint), reasoning=judgement.reasoning[:_TEXT_CHARS_MAX], **facts

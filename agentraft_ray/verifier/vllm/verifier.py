@@ -4,26 +4,25 @@ letter."""
 from __future__ import annotations
 
 import asyncio
-import copy
 import importlib.util
 import math
 import os
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray.providers.connections import current_visit
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import VerifyInput, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.prompt import PASS, RENDERING_VERSION, classifier_texts, question, user_prompt
+from agentraft_ray.verifier.threshold import ThresholdVerifier
 from agentraft_ray.verifier.untrusted_text import visible
 from agentraft_ray.verifier.vllm.http import HTTPEngine
 from agentraft_ray.verifier.vllm.models import ServedModel, open_model
@@ -39,7 +38,6 @@ _SOURCE = "vllm"
 _WINDOW_CHARS_MIN, _WINDOW_CHARS_MAX = 200, 6_000
 _INSTRUCTION_TOKENS = 600
 _LEAST_S = 0.001
-_THRESHOLD = 0.5
 
 
 class _Question(NamedTuple):
@@ -58,7 +56,7 @@ class _Judged(NamedTuple):
     where: int
 
 
-class VLLMVerifier(Verifier):
+class VLLMVerifier(ThresholdVerifier):
     """Asks a model that vLLM serves, with one pass over the text per verdict.
 
     `model` is a directory in the form of Hugging Face, such as ``agentraft verifier train`` writes, or the id of a model that was fetched
@@ -99,25 +97,15 @@ class VLLMVerifier(Verifier):
         if self._form is not None:
             self._served = replace(self._served, labels=(PASS, self._form.error_type.value))
         self._settings = _settings(self._served, mode, revision, tokens_max, options)
-        if calibration is not None and pass_threshold not in (None, calibration.threshold):
-            raise InvalidConfig(f"pass_threshold={pass_threshold} and a calibration for {calibration.threshold} contradict each other")
-        if pass_threshold is not None and not 0.0 <= pass_threshold <= 1.0:
-            raise InvalidConfig(f"pass_threshold={pass_threshold} must be a probability from 0 to 1")
         if windows_max < 1:
             raise InvalidConfig(f"windows_max={windows_max} must be at least 1")
-        self._threshold = _THRESHOLD if pass_threshold is None else pass_threshold
         self._windows_max = windows_max
         self._http: HTTPEngine | None = None
         if base_url is not None:
             self._http = HTTPEngine(
                 base_url, served_name or os.fspath(wanted), self._served.labels, self._settings, api_key, limits, self._form
             )
-        self.calibration: Calibration | None = None
-        if calibration is not None:
-            if calibration.threshold is not None:
-                self._threshold = calibration.threshold
-            calibration.check(self)
-            self.calibration = calibration
+        self._set_threshold(pass_threshold, calibration)
 
     @settable
     def name(self) -> str:
@@ -132,24 +120,6 @@ class VLLMVerifier(Verifier):
         if self.calibration:
             facts.append(f"calibration={self.calibration.version}")
         return f"{self.name}({', '.join(facts)})"
-
-    @property
-    def pass_threshold(self) -> float:
-        return self._threshold
-
-    def at_threshold(self, threshold: float) -> Self:
-        if not 0.0 <= threshold <= 1.0:
-            raise InvalidConfig(f"a threshold is a confidence from 0 to 1, not {threshold}")
-        other = copy.copy(self)
-        other._threshold, other.calibration = threshold, None
-        return other
-
-    @property
-    def uncalibrated(self) -> Self:
-        return self.at_threshold(self._threshold)
-
-    def calibrations(self, criticality: Criticality) -> tuple[Calibration | None, ...]:
-        return (self.calibration,)
 
     def engines(self) -> tuple[EngineSettings, ...]:
         return () if self._http is not None else (self._settings,)
