@@ -203,7 +203,7 @@ class CoordinatorActor(ControlledActor):
         scheduler = self.scheduler
         notifications = Notifications(self.pending_runs, self.subscriptions)
         scheduler.on_append = self.appends.want
-        scheduler.on_event = notifications.told
+        scheduler.on_event = notifications.on_event
         scheduler.on_finished = notifications.finished
         scheduler.on_ending = self.appends.end
         scheduler.on_waiting = notifications.waiting
@@ -488,14 +488,14 @@ class Notifications:
         self._pending_runs = pending_runs
         self._subscriptions = subscriptions
 
-    def told(self, live: LiveRun, announce: Announce) -> None:
+    def on_event(self, live: LiveRun, announce: Announce) -> None:
         """An event of a run, for those who listen."""
         if announce.type == ATTACHED:
             self._pending_runs.attached(live, announce.detail)
             return
-        told = EventNotification(live.run_id, announce)
+        notification = EventNotification(live.run_id, announce)
         for client in live.listeners:
-            self._subscriptions.put(client, told)
+            self._subscriptions.put(client, notification)
 
     def finished(self, live: LiveRun) -> None:
         """A run has ended, and its log records it."""

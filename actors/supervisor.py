@@ -119,8 +119,8 @@ def decide(spec: ChildSpec, child: Child, seen: Seen, now_s: float) -> tuple[Chi
     if seen.is_gone:
         counted, is_loop = _restarted(spec, child, now_s)
         return (counted, ()) if is_loop else (counted, (Create("it had ended"),))
-    silent_since_s, patience_s = (child.born_at_s, spec.start_s) if child.answered_at_s is None else (child.answered_at_s, spec.hung_s)
-    if now_s - silent_since_s < patience_s:
+    silent_since_s, timeout_s = (child.born_at_s, spec.start_s) if child.answered_at_s is None else (child.answered_at_s, spec.hung_s)
+    if now_s - silent_since_s < timeout_s:
         return child, ()
     return _hangs(spec, child, f"no answer for {now_s - silent_since_s:.0f} s", now_s)
 

@@ -184,11 +184,11 @@ class VerifierActor(LongPollActor):
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
-        ahead = follow(compiled.plan, command.step, data, command.ahead, near) if command.ahead else []  # type: ignore[arg-type]
+        speculative = follow(compiled.plan, command.step, data, command.ahead, near) if command.ahead else []  # type: ignore[arg-type]
         make, checked = partial(_input, ask, compiled, outputs, task, near), partial(_checked, compiled)  # type: ignore[arg-type]
         first, is_suspect = (command.step, command.attempt, data), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
-            return await opinions(compiled, make, previous, checked, first, ahead, running.spending, is_suspect=is_suspect)
+            return await opinions(compiled, make, previous, checked, first, speculative, running.spending, is_suspect=is_suspect)
 
     def _to_providers(self) -> ProviderConnections:
         """The connections of this actor: it shares neither clients nor what it knows of providers with others in its process."""
@@ -229,14 +229,14 @@ class VerifierActor(LongPollActor):
 
     def reply(self, request: Request, done: list[Verdict]) -> Reply:
         """A verdict with its wall time, and those about speculative outputs."""
-        first, ahead = done[0], done[1:]
-        seconds = first.seconds if ahead else self._seconds(request)
+        first, speculative = done[0], done[1:]
+        seconds = first.seconds if speculative else self._seconds(request)
         counter = self._counters.get(request.ask.definition)
         if counter is not None:
             counter.took(request.ask.command.step, seconds)
-            for step, verdict in zip(request.definition.plan.followers(request.ask.command.step), ahead, strict=False):
+            for step, verdict in zip(request.definition.plan.followers(request.ask.command.step), speculative, strict=False):
                 counter.took(step, verdict.seconds)
-        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, first.result, seconds, tuple(ahead)))
+        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, first.result, seconds, tuple(speculative)))
 
     def failed(self, request: Request, error: BaseException) -> Reply:
         """A missing verdict: the output cannot be read, or the verifier ended its own task."""

@@ -46,8 +46,8 @@ def described(error: BaseException, chars_max: int = DESCRIPTION_CHARS_MAX) -> s
     message_chars_max = chars_max // 2  # its place and what caused it need room, too
     causes = list(_causes(error))
     causes = [*causes[:_CAUSES_MAX], *causes[_CAUSES_MAX:][-1:]]  # the first cause of all says most
-    told = [_told(one, message_chars_max) for one in causes]
-    return _cut(_plain("; caused by ".join(told)), chars_max)
+    parts = [_one_line(one, message_chars_max) for one in causes]
+    return _cut(_plain("; caused by ".join(parts)), chars_max)
 
 
 def brief(problem: BaseException) -> str:
@@ -58,9 +58,9 @@ def brief(problem: BaseException) -> str:
 
 def text_of(error: BaseException) -> str:
     """The traceback as Python prints it, without frames of this package; of a long one the begin and the end."""
-    told = traceback.TracebackException.from_exception(error, limit=-_FRAMES_MAX, compact=True)
-    _leave_us_out(told)
-    text = _plain("".join(told.format()).strip())
+    trace = traceback.TracebackException.from_exception(error, limit=-_FRAMES_MAX, compact=True)
+    _leave_us_out(trace)
+    text = _plain("".join(trace.format()).strip())
     if len(text) > _SEARCHED_CHARS_MAX:  # looking for secrets takes its time
         text = text[: _SEARCHED_CHARS_MAX // 2] + text[-_SEARCHED_CHARS_MAX // 2 :]
     text = without_secrets(text)
@@ -106,9 +106,9 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         following = None if cause is not None and type(cause).__name__ in _REMOTE else cause
 
 
-def _told(error: BaseException, chars_max: int) -> str:
+def _one_line(error: BaseException, chars_max: int) -> str:
     if isinstance(error, BaseExceptionGroup):
-        parts = [_told(one, chars_max // 2) for one in error.exceptions[:_GROUP_MAX]]
+        parts = [_one_line(one, chars_max // 2) for one in error.exceptions[:_GROUP_MAX]]
         more = len(error.exceptions) - len(parts)
         return f"{type(error).__name__}: {_cut(str(error.message), chars_max)}: " + ", ".join(
             [*(f"[{part}]" for part in parts), *[f"and {more} more"] * (more > 0)]
@@ -163,9 +163,9 @@ def _innermost(frames: list[_Frame]) -> _Frame | None:
     return next(reversed(own or theirs), None)
 
 
-def _leave_us_out(told: traceback.TracebackException) -> None:
+def _leave_us_out(trace: traceback.TracebackException) -> None:
     """Drop the frames in which this package calls the user's code, here and in all that led to it."""
-    waiting = [told]
+    waiting = [trace]
     while waiting:
         one = waiting.pop()
         theirs = [frame for frame in one.stack if not frame.filename.startswith(_OURS)]

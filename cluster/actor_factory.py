@@ -55,21 +55,21 @@ class RayActorFactory:
         self._turn = asyncio.Lock()
 
     async def ping(self, name: str) -> Pong | None:
-        """See `Nursery.ping`."""
+        """See `ActorFactory.ping`."""
         found = await self._call(name, "ping")
         return None if found is None else decode(found, Pong)
 
     async def is_gone(self, name: str) -> bool:
-        """See `Nursery.is_gone`."""
+        """See `ActorFactory.is_gone`."""
         return await asyncio.to_thread(ray_calls.is_dead, name)
 
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
-        """See `Nursery.stats`."""
+        """See `ActorFactory.stats`."""
         found: Mapping[str, float | int | str] | None = await self._call(name, "stats")
         return found
 
     async def drain(self, name: str) -> None:
-        """See `Nursery.drain`."""
+        """See `ActorFactory.drain`."""
         await self._call(name, "drain")
 
     async def flush(self, name: str) -> None:
@@ -77,11 +77,11 @@ class RayActorFactory:
         await self._call(name, "flush")
 
     async def kill(self, name: str, restart: bool) -> None:
-        """See `Nursery.kill`."""
+        """See `ActorFactory.kill`."""
         await asyncio.to_thread(ray_calls.stop, name, restart=restart)
 
     async def create(self, spec: ChildSpec) -> None:
-        """See `Nursery.create`. The first child is made before the others: with its name, a program has the deployment.
+        """See `ActorFactory.create`. The first child is made before the others: with its name, a program has the deployment.
 
         Raises NameTaken where another one has it.
         """

@@ -61,10 +61,10 @@ Figures = Mapping[str, float | int | str]
 class ActorOperations(Protocol):
     """The autoscaler's operations on actors; `cluster.deployment` implements them on Ray."""
 
-    async def hire(self, name: str, group: str) -> None:
+    async def start_worker(self, name: str, group: str) -> None:
         """Start a worker for the steps of a group, unless it is there; it may take its time to come."""
 
-    async def dismiss(self, name: str) -> None:
+    async def stop_actor(self, name: str) -> None:
         """End a worker that has nothing to do."""
 
     async def answers(self, name: str) -> bool:
@@ -97,7 +97,7 @@ class Groups:
         deployment: str,
         plain: list[str],
         coordinators: list[str],
-        hands: ActorOperations,
+        operations: ActorOperations,
         *,
         count_min: int,
         count_max: int,
@@ -108,12 +108,12 @@ class Groups:
         self._deployment = deployment
         self._plain = plain
         self._coordinators = coordinators
-        self._hands = hands
+        self._operations = operations
         self._count_min, self._count_max = count_min, count_max
         self._idle_s = idle_s
         self._clock, self._sleep = clock, sleep
         self._groups: dict[str, _Group] = {}
-        self._told = self.workers
+        self._published = self.workers
         self._turn = asyncio.Lock()
 
     @property
@@ -146,15 +146,15 @@ class Groups:
         except InvalidConfig:
             del self._groups[name]
             for worker in group.coming:
-                await self._hands.dismiss(worker)
+                await self._operations.stop_actor(worker)
             raise
-        await self._arrivals(group)
+        await self._add_started(group)
 
     async def _begin(self, name: str) -> _Group:
         workers = self._first(name)
         group = self._groups[name] = _Group(GroupSize(len(workers), self._count_min, self._count_max), set(workers))
         for worker in workers:
-            await self._hands.hire(worker, name)
+            await self._operations.start_worker(worker, name)
         return group
 
     async def run(self) -> None:
@@ -174,9 +174,9 @@ class Groups:
                 _log.info("steps wait for workers %r and there are none; starting %d", name, self._count_min)
                 await self._begin(name)
             for name, group in self._groups.items():
-                await self._arrivals(group)
+                await self._add_started(group)
                 if self._count_max > self._count_min:
-                    await self._departures(group)
+                    await self._stop_drained(group)
                     await self._resize(name, group, waiting[name])
             await self._tell()
 
@@ -184,7 +184,7 @@ class Groups:
         """How many requests wait for a worker of each group; without the groups for which none does."""
         waiting: Counter[str] = Counter()
         for name in self._coordinators:
-            for figure, count in (await self._hands.figures(name) or {}).items():
+            for figure, count in (await self._operations.figures(name) or {}).items():
                 if figure.startswith(_WAITING):
                     waiting[figure.removeprefix(_WAITING)] += int(count)
         del waiting[""]  # the plain ones are fixed
@@ -193,25 +193,25 @@ class Groups:
     async def _tell(self) -> None:
         """Have the coordinators know the workers that there are, unless they do."""
         workers = self.workers
-        if workers != self._told and await self._hands.tell(workers):
-            self._told = workers
+        if workers != self._published and await self._operations.tell(workers):
+            self._published = workers
 
-    async def _arrivals(self, group: _Group) -> None:
+    async def _add_started(self, group: _Group) -> None:
         for name in sorted(group.coming):
-            if await self._hands.answers(name):
+            if await self._operations.answers(name):
                 group.coming.discard(name)
                 group.here.append(name)
 
-    async def _departures(self, group: _Group) -> None:
+    async def _stop_drained(self, group: _Group) -> None:
         for name in sorted(group.leaving):
-            figures = await self._hands.figures(name)
+            figures = await self._operations.figures(name)
             if figures is None or _has_work(figures):
                 continue
             group.leaving.discard(name)
-            await self._hands.dismiss(name)
+            await self._operations.stop_actor(name)
 
     async def _resize(self, name: str, group: _Group, waiting: int) -> None:
-        busy = sum([_has_work(await self._hands.figures(worker)) for worker in group.here])
+        busy = sum([_has_work(await self._operations.figures(worker)) for worker in group.here])
         size = resize(group.size, Demand(max(0, waiting - len(group.coming)), busy), self._clock(), self._idle_s)
         more = size.count - group.size.count
         group.size = size
@@ -231,14 +231,14 @@ class Groups:
             worker = self._name(name, number)
             if worker not in group.here and worker not in group.coming and worker not in group.leaving:
                 group.coming.add(worker)
-                await self._hands.hire(worker, name)
+                await self._operations.start_worker(worker, name)
                 more -= 1
             number += 1
 
     async def _shrink(self, group: _Group, fewer: int) -> None:
         for name in sorted(group.coming, reverse=True)[:fewer]:
             group.coming.discard(name)
-            await self._hands.dismiss(name)
+            await self._operations.stop_actor(name)
             fewer -= 1
         for _ in range(fewer):
             group.leaving.add(group.here.pop())

@@ -37,14 +37,14 @@ __all__ = ["ClusterClient"]
 class ClusterClient:
     """A deployment as the coordinators, runs and results of this program use it. All but `background` belongs to its event loop."""
 
-    def __init__(self, shard: CoordinatorSettings) -> None:
-        self.name = shard.deployment
-        self.shards = shard.shards
+    def __init__(self, spec: CoordinatorSettings) -> None:
+        self.name = spec.deployment
+        self.shards = spec.shards
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # nor being closed
-        self._shard = shard
+        self._spec = spec
         self._client = secrets.token_hex(8)
-        self._cipher: Cipher = EncryptingCipher(shard.encryption_key) if shard.encryption_key else NoCipher()
+        self._cipher: Cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self._store = self._new_store()
         self._coordinator_clients = [
             CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.shards)
@@ -139,7 +139,7 @@ class ClusterClient:
         return self._cipher
 
     def _new_store(self) -> ClusterStore:
-        store = ClusterStore(self._shard.store, self._peer(names.store(self.name)))
+        store = ClusterStore(self._spec.store, self._peer(names.store(self.name)))
         store.own_cipher = self._cipher
         return store
 

@@ -50,9 +50,9 @@ class Cluster(ClusterClient):
     over the same store.
     """
 
-    def __init__(self, shard: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool) -> None:
+    def __init__(self, spec: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool) -> None:
         """For `launch` and `connect`. `deployed` = the actors that live and end with this object."""
-        super().__init__(shard)
+        super().__init__(spec)
         self._deployed = deployed
         self._owns_ray = owns_ray
         self._closing = threading.RLock()
@@ -82,10 +82,10 @@ class Cluster(ClusterClient):
             ):  # nothing is committed while the only one is lost with its node
                 two = chosen.model_copy(update={"verifiers": 2})
                 chosen = two if ray_session.has_room(two) else chosen
-            shard = coordinator_settings(chosen)
-            ray_session.check_room(chosen, shard)
-            deployed = Deployment(chosen, shard)
-            cluster = cls(shard, deployed, owns_ray=owns_ray)
+            spec = coordinator_settings(chosen)
+            ray_session.check_room(chosen, spec)
+            deployed = Deployment(chosen, spec)
+            cluster = cls(spec, deployed, owns_ray=owns_ray)
             cluster.background.run(cluster._open())
             if chosen.resume_all:
                 cluster.resume_all()
@@ -106,8 +106,8 @@ class Cluster(ClusterClient):
         """
         owns_ray = ray_session.join(address)
         try:
-            shard = ray_session.describe(names.check_deployment(name))
-            cluster = cls(shard, None, owns_ray=owns_ray)
+            spec = ray_session.describe(names.check_deployment(name))
+            cluster = cls(spec, None, owns_ray=owns_ray)
             cluster.background.run(cluster._open())
         except BaseException:
             if owns_ray:

@@ -250,13 +250,13 @@ class CoordinatorClient:
             if not self._subscriptions:
                 return
 
-    def _hear(self, collected: NotificationPage) -> None:
-        if collected.session != self._session:
-            self._session, self._seen, self._is_split = collected.session, 0, True
+    def _hear(self, page: NotificationPage) -> None:
+        if page.session != self._session:
+            self._session, self._seen, self._is_split = page.session, 0, True
             for subscription in self._everyone():
                 subscription.is_attached = False
-        new = collected.notifications[max(0, self._seen - collected.start) :]
-        self._seen = max(self._seen, collected.start + len(collected.notifications))
+        new = page.notifications[max(0, self._seen - page.start) :]
+        self._seen = max(self._seen, page.start + len(page.notifications))
         if self._is_split:
             self._submit_again()
         for notification in new:
@@ -366,9 +366,9 @@ class Subscriber:
         if until_waiting:
             self.subscription.on_waiting = self._waits
         if sink is not None:
-            self._told: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
-            self.subscription.on_event = self._told.put_nowait
-            self.subscription.on_attached = self._told.put_nowait
+            self._notifications: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
+            self.subscription.on_event = self._notifications.put_nowait
+            self.subscription.on_attached = self._notifications.put_nowait
 
     @property
     def is_lost(self) -> bool:
@@ -392,7 +392,7 @@ class Subscriber:
             await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
             outcome = self._outcome()
             if teller is not None and self._sink is not None:
-                self._told.put_nowait(None)
+                self._notifications.put_nowait(None)
                 await teller
                 await self._sink.flush()
         finally:
@@ -439,7 +439,7 @@ class Subscriber:
     # --- events ----------------------------------------------------------------------------------------------------------------
 
     async def _tell(self) -> None:
-        while (notification := await self._told.get()) is not None:
+        while (notification := await self._notifications.get()) is not None:
             if isinstance(notification, SubscriptionStarted):
                 await self._catch_up(notification.index)
                 self._is_attached = True

@@ -51,7 +51,7 @@ _ASK_S = 5.0  # an actor that has not answered for so long has not started
 class EngineOperations(Protocol):
     """The operations on engine actors; implemented on Ray below."""
 
-    async def hire_engine(self, name: str, settings: EngineSettings) -> None:
+    async def start_engine(self, name: str, settings: EngineSettings) -> None:
         """Start an engine actor; it may take its time to come."""
 
     async def engine_state(self, name: str, wait_s: float) -> bytes | None:
@@ -60,7 +60,7 @@ class EngineOperations(Protocol):
     async def figures(self, name: str) -> Figures | None:
         """What a verifier counts; None if it does not answer."""
 
-    async def dismiss(self, name: str) -> None:
+    async def stop_actor(self, name: str) -> None:
         """End an engine actor."""
 
 
@@ -75,14 +75,14 @@ class EngineActors:
         self,
         deployment: str,
         verifiers: Sequence[str],
-        hands: EngineOperations,
+        operations: EngineOperations,
         *,
         count: int,
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self._deployment = deployment
         self._verifiers = list(verifiers)
-        self._hands = hands
+        self._operations = operations
         self._count = count
         self._sleep = sleep
         self._names: dict[EngineSettings, list[str]] = {}
@@ -96,13 +96,13 @@ class EngineActors:
     async def make(self, wanted: Sequence[EngineSettings]) -> None:
         """Start the engines that are not there; returns when all of these are ready. Raises InvalidConfig with why one is not."""
         new = [settings for settings in wanted if settings not in self._names]
-        await self._hire(wanted)
+        await self._start_engines(wanted)
         try:
             await asyncio.gather(*(self._started(name, settings) for settings in wanted for name in self._names[settings]))
         except InvalidConfig:
             for settings in new:
                 for name in self._names.pop(settings, ()):
-                    await self._hands.dismiss(name)
+                    await self._operations.stop_actor(name)
             raise
 
     async def run(self) -> None:
@@ -117,27 +117,27 @@ class EngineActors:
     async def look(self) -> None:
         """One round: ask the verifiers which engines they want."""
         for name in self._verifiers:
-            found = wanted_in(await self._hands.figures(name))
+            found = wanted_in(await self._operations.figures(name))
             new = [settings for settings in found if settings not in self._names]
             if new:
                 _log.info("%s asks for the engine of %s", name, ", ".join(one.model for one in new))
-                await self._hire(new)
+                await self._start_engines(new)
 
-    async def _hire(self, wanted: Sequence[EngineSettings]) -> None:
+    async def _start_engines(self, wanted: Sequence[EngineSettings]) -> None:
         async with self._turn:
             for settings in wanted:
                 if settings not in self._names:
                     made = [names.engine(self._deployment, settings.key, number) for number in range(self._count)]
                     self._names[settings] = made
                     for name in made:
-                        await self._hands.hire_engine(name, settings)
+                        await self._operations.start_engine(name, settings)
 
     async def _started(self, name: str, settings: EngineSettings) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + settings.start_s
         answered = False
         while (left_s := deadline - loop.time()) > 0:
-            found = await self._hands.engine_state(name, min(left_s, _ASK_S))
+            found = await self._operations.engine_state(name, min(left_s, _ASK_S))
             state: EngineState | None = None if found is None else decode(found, EngineState)
             if state is not None and state.fault is not None:
                 raise InvalidConfig(f"no engine for the verifier: {state.fault.message}")
@@ -152,9 +152,9 @@ class EngineActors:
 
 def wanted_in(figures: Figures | None) -> list[EngineSettings]:
     """The engines that the figures of a verifier ask for."""
-    told = str((figures or {}).get("engines_wanted", ""))
+    encoded = str((figures or {}).get("engines_wanted", ""))
     try:
-        found: list[EngineSettings] = decode(base64.b64decode(told), list[EngineSettings]) if told else []
+        found: list[EngineSettings] = decode(base64.b64decode(encoded), list[EngineSettings]) if encoded else []
     except (binascii.Error, ValueError, msgspec.MsgspecError):
         return []
     return found
@@ -199,16 +199,16 @@ def _observing(settings: ClusterSettings, role: str, name: str) -> bytes:
 class Deployment:
     """Creates and supervises the actors of a deployment in this process, which owns them: they end with it."""
 
-    def __init__(self, settings: ClusterSettings, shard: CoordinatorSettings) -> None:
+    def __init__(self, settings: ClusterSettings, spec: CoordinatorSettings) -> None:
         self._settings = settings
-        self._shard = shard
+        self._spec = spec
         self._actor_factory = RayActorFactory()
-        coordinators = [names.coordinator(settings.name, index) for index in range(shard.shards)]
+        coordinators = [names.coordinator(settings.name, index) for index in range(spec.shards)]
         self._groups = Groups(
-            settings.name, shard.groups[""], coordinators, self,
+            settings.name, spec.groups[""], coordinators, self,
             count_min=settings.group_workers, count_max=settings.group_count_max, idle_s=settings.group_idle_s,
         )  # fmt: skip
-        self._engines = EngineActors(settings.name, shard.verifiers, self, count=settings.engines)
+        self._engines = EngineActors(settings.name, spec.verifiers, self, count=settings.engines)
         self._supervisor = Supervisor(self._actor_factory, self._children(), self._report)
         self._is_ending = False
         self._has_silent = False  # some actors did not answer at the end, so it is unknown when they have ended
@@ -253,12 +253,12 @@ class Deployment:
 
     # --- what `Groups` has done ------------------------------------------------------------------------------------------------
 
-    async def hire(self, name: str, group: str) -> None:
-        """See `ActorOperations.hire`."""
+    async def start_worker(self, name: str, group: str) -> None:
+        """See `ActorOperations.start_worker`."""
         await self._supervisor.add(self._worker(name, group))
 
-    async def dismiss(self, name: str) -> None:
-        """See `ActorOperations.dismiss`."""
+    async def stop_actor(self, name: str) -> None:
+        """See `ActorOperations.stop_actor`."""
         await self._actor_factory.flush(name)
         await self._supervisor.remove(name)
         self._actor_factory.forget(name)
@@ -273,12 +273,12 @@ class Deployment:
 
     async def tell(self, groups: Mapping[str, list[str]]) -> bool:
         """See `ActorOperations.tell`."""
-        return all(await asyncio.gather(*(self._configure(index, groups) for index in range(self._shard.shards))))
+        return all(await asyncio.gather(*(self._configure(index, groups) for index in range(self._spec.shards))))
 
     # --- what `EngineActors` has done -------------------------------------------------------------------------------------------
 
-    async def hire_engine(self, name: str, settings: EngineSettings) -> None:
-        """See `EngineOperations.hire_engine`."""
+    async def start_engine(self, name: str, settings: EngineSettings) -> None:
+        """See `EngineOperations.start_engine`."""
         args = (encode(VLLMSettings(settings)),)
         gpus = settings.tensor_parallel if ray_session.has_gpus(settings.tensor_parallel) else 0
         await self._supervisor.add(self._child(name, Placement("vllm", lambda: args, self._settings.engine_cpus, gpus)))
@@ -296,7 +296,7 @@ class Deployment:
         """Tell a coordinator the workers of each group; whether it has confirmed."""
         peer = ray_calls.RayPeer(names.coordinator(self._settings.name, index))
         try:
-            await peer.call("configure", dict(groups), self._shard.verifiers)
+            await peer.call("configure", dict(groups), self._spec.verifiers)
         except PeerLost:
             return False
         return True
@@ -307,7 +307,7 @@ class Deployment:
         for watch in self._watches:
             watch.cancel()
         await asyncio.gather(*self._watches, return_exceptions=True)
-        await asyncio.gather(*(self._drain(index) for index in range(self._shard.shards)))
+        await asyncio.gather(*(self._drain(index) for index in range(self._spec.shards)))
         actors = list(self._actor_factory.places)
         pongs = await asyncio.gather(*(self._actor_factory.ping(name) for name in actors))
         silent = [name for name, pong in zip(actors, pongs, strict=True) if pong is None]
@@ -315,14 +315,14 @@ class Deployment:
         await asyncio.gather(*(self._actor_factory.flush(name) for name in actors if name not in silent))
         await asyncio.gather(*(self._end_engine(name) for name in self._engines.names))
         await self._supervisor.stop()
-        if self._shard.store.kind == "embedded":  # its server ends with its last user, so these must have ended before we disconnect
+        if self._spec.store.kind == "embedded":  # its server ends with its last user, so these must have ended before we disconnect
             await _until_gone([pong.pid for pong in pongs if pong is not None])
 
     def stop_server(self) -> None:
         """Stop the server of an embedded store if actors that were killed have left it running; blocks. For when they have ended."""
-        if self._shard.store.kind == "embedded":
+        if self._spec.store.kind == "embedded":
             with contextlib.suppress(StoreError, OSError):  # the next one that uses the directory finds it
-                EmbeddedServer(self._shard.store.place).stop_unused(_GONE_S if self._has_silent else 0.0)
+                EmbeddedServer(self._spec.store.place).stop_unused(_GONE_S if self._has_silent else 0.0)
 
     async def _end_engine(self, name: str) -> None:
         with contextlib.suppress(AgentRaftError, TimeoutError):  # it ends with its actor anyway
@@ -341,25 +341,25 @@ class Deployment:
     # --- who there is ----------------------------------------------------------------------------------------------------------
 
     def _children(self) -> list[ChildSpec]:
-        shard, settings, name = self._shard, self._settings, self._settings.name
-        spec, key = encode(shard.store), shard.encryption_key.encode() or None
-        documents = partial(cluster_store, shard.store, name, shard.encryption_key)
+        spec, settings, name = self._spec, self._settings, self._settings.name
+        store, key = encode(spec.store), spec.encryption_key.encode() or None
+        documents = partial(cluster_store, spec.store, name, spec.encryption_key)
         # They end with this program, and so with its node; on any other one they would end with that one too.
         here = ray_session.node_id() if settings.control_here else None
         breaker = (encode(BreakerSettings(f"breakers:{name}")), documents)
         children = [
-            self._child(names.store(name), Placement("store", lambda: (spec,), node_id=here)),
+            self._child(names.store(name), Placement("store", lambda: (store,), node_id=here)),
             self._child(names.breaker(name), Placement("breaker", lambda: breaker, node_id=here)),
         ]
-        workers = [self._worker(worker, "") for worker in shard.groups[""]]
+        workers = [self._worker(worker, "") for worker in spec.groups[""]]
         judge = (
-            encode(VerifierSettings(spec, encryption_key=key, breaker=names.breaker(name), deployment=name, engines=settings.engines)),
+            encode(VerifierSettings(store, encryption_key=key, breaker=names.breaker(name), deployment=name, engines=settings.engines)),
         )
-        verifiers = [self._child(one, Placement("verifier", lambda: judge, settings.verifier_cpus)) for one in shard.verifiers]
+        verifiers = [self._child(one, Placement("verifier", lambda: judge, settings.verifier_cpus)) for one in spec.verifiers]
         # Those that come first are spread best. Verifiers matter more, but workers must not lose their room to them.
         verifiers_first = len(verifiers) > 1 and ray_session.may_place_verifiers_first(settings)
         children += verifiers + workers if verifiers_first else workers + verifiers
-        for index in range(shard.shards):
+        for index in range(spec.shards):
             args = partial(self._coordinator_args, index)
             children.append(self._child(names.coordinator(name, index), Placement("coordinator", args, node_id=here)))
         return children
@@ -378,12 +378,12 @@ class Deployment:
 
     def _worker(self, name: str, group: str) -> ChildSpec:
         """A worker for the steps of a group, which run one at a time, or ("") for those that demand nothing."""
-        shard, key = self._shard, self._shard.encryption_key.encode() or None
+        spec, key = self._spec, self._spec.encryption_key.encode() or None
         num_cpus, num_gpus, resources, isolate = names.demands_of(group)
         if isolate:
             chosen = WorkerSettings(None, 1, ends_after_s=_ISOLATED_ENDS_AFTER_S, asks=True, keeps=self._settings.isolated_keys)
         else:
-            chosen = WorkerSettings(encode(shard.store), 1 if group else None, encryption_key=key, wrap=_WRAP)
+            chosen = WorkerSettings(encode(spec.store), 1 if group else None, encryption_key=key, wrap=_WRAP)
         args = (encode(chosen),)
         if not group:
             num_cpus = self._settings.worker_cpus
@@ -391,7 +391,7 @@ class Deployment:
 
     def _coordinator_args(self, index: int) -> tuple[bytes]:
         """With the current groups: a new coordinator knows them all."""
-        return (encode(msgspec.structs.replace(self._shard, index=index, groups=self._groups.workers)),)
+        return (encode(msgspec.structs.replace(self._spec, index=index, groups=self._groups.workers)),)
 
     def _report(self, event: SupervisorEvent) -> None:
         if event.role == "coordinator" and event.kind in {"started", "restarted"} and len(self._groups.workers) > 1:

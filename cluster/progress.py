@@ -61,8 +61,8 @@ class ProgressLine:
     lines without control characters."""
 
     def __init__(self) -> None:
-        is_told = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM", "dumb") in {"dumb", "unknown"}
-        self._is_plain = is_told or not sys.stderr.isatty()
+        wants_plain = bool(os.environ.get("NO_COLOR")) or os.environ.get("TERM", "dumb") in {"dumb", "unknown"}
+        self._is_plain = wants_plain or not sys.stderr.isatty()
         self._shown_at = time.monotonic() if self._is_plain else 0.0
 
     def __call__(self, progress: Progress) -> None:

@@ -166,7 +166,7 @@ def has_room(settings: ClusterSettings) -> bool:
     return _cpus_of(settings) <= free
 
 
-def check_room(settings: ClusterSettings, shard: CoordinatorSettings) -> None:
+def check_room(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
     """Raise InvalidConfig in plain words where a deployment cannot run here: a name that is taken, too few CPUs, a store out of reach."""
     taken = actor_names(settings.name)
     if taken:
@@ -185,7 +185,7 @@ def check_room(settings: ClusterSettings, shard: CoordinatorSettings) -> None:
             "Set workers= or worker_cpus= lower, or add nodes"
         )
     addresses = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
-    if shard.store.kind == "embedded" and len(addresses) > 1:
+    if spec.store.kind == "embedded" and len(addresses) > 1:
         raise InvalidConfig(
             f"the embedded store is on this machine, but the Ray cluster has {len(addresses)} machines; give the URL of a Redis or "
             "Valkey server that all of them reach: store='redis://...'"

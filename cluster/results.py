@@ -59,7 +59,7 @@ class Results:
         self._aside: dict[Subscriber, Outcome] = {}  # runs that wait for people, and for what; changed on the cluster's loop alone
         self._decided = 0  # of these, at the last check
         self._looking: concurrent.futures.Future[None] | None = None
-        self._told_at = 0.0
+        self._reported_at = 0.0
 
     def __iter__(self) -> Iterator[RunResult]:
         if not isinstance(self._tasks, Iterable):
@@ -93,20 +93,20 @@ class Results:
 
     async def _each_awaited(self) -> AsyncIterator[RunResult]:
         loop = asyncio.get_running_loop()
-        news, room = asyncio.Event(), asyncio.Event()
+        changed, room = asyncio.Event(), asyncio.Event()
 
         def wake() -> None:
-            loop.call_soon_threadsafe(news.set)
+            loop.call_soon_threadsafe(changed.set)
 
         self._wake = wake
         starter = loop.create_task(self._start_all(room))
-        starter.add_done_callback(lambda _: news.set())
+        starter.add_done_callback(lambda _: changed.set())
         try:
             while not starter.done() or self._under_way:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(news.wait(), _POLL_S)
-                is_idle = not news.is_set()
-                news.clear()
+                    await asyncio.wait_for(changed.wait(), _POLL_S)
+                is_idle = not changed.is_set()
+                changed.clear()
                 while not self._ended.empty():
                     yield self._count(self._ended.get_nowait())
                     room.set()
@@ -217,8 +217,8 @@ class Results:
         progress = self._tally.progress(self._under_way - aside, aside)
         if isinstance(self._report, ProgressLine) and last:
             self._report.end(progress)
-        elif last or time.monotonic() - self._told_at >= _TELL_S:
-            self._told_at = time.monotonic()
+        elif last or time.monotonic() - self._reported_at >= _TELL_S:
+            self._reported_at = time.monotonic()
             self._report(progress)
 
 

@@ -10,10 +10,10 @@ __all__ = ["wait_for_stop_signal"]
 
 def wait_for_stop_signal() -> None:
     """Return at Ctrl-C or SIGTERM; restores the previous handlers. For the main thread."""
-    told = threading.Event()
-    before = {number: signal.signal(number, lambda *_: told.set()) for number in (signal.SIGINT, signal.SIGTERM)}
+    signalled = threading.Event()
+    before = {number: signal.signal(number, lambda *_: signalled.set()) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
-        told.wait()
+        signalled.wait()
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

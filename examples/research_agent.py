@@ -47,7 +47,7 @@ def researcher(client: AsyncOpenAI, bill: Path) -> StepFunction:
 
 
 async def research(model_url: str, place: Path) -> None:
-    """One life of the process that runs the agent."""
+    """One process that runs the agent, from its start to its end."""
     async with AsyncOpenAI(base_url=model_url, api_key="none") as client:
         pipeline = Pipeline([Step("research", researcher(client, place / "bill"))], name="research")
         async with wrap(pipeline, store=place / "store", verifier=RulesVerifier()) as coordinator:
@@ -66,18 +66,18 @@ def model(asked: Asked) -> Reply:
 async def measure() -> tuple[int, Counter[str], Counter[int]]:
     """How many processes it took, how often each source was paid for, and how often the model was asked after so many sources."""
     with tempfile.TemporaryDirectory(prefix="ag") as directory:
-        place, lives = Path(directory), 0
+        place, processes = Path(directory), 0
         (place / "bill").touch()
         async with ModelServer(model) as server:
             code = -signal.SIGKILL
             while code == -signal.SIGKILL:
-                lives += 1
+                processes += 1
                 process = await asyncio.create_subprocess_exec(
                     sys.executable, "-m", "examples.research_agent", "--model", server.base_url("openai"), "--place", directory
                 )
                 code = await process.wait()
             asked = Counter(sum(message["role"] == "tool" for message in one.body["messages"]) for one in server.asked)
-        return lives, Counter((place / "bill").read_text().splitlines()), asked
+        return processes, Counter((place / "bill").read_text().splitlines()), asked
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -89,11 +89,11 @@ def main(arguments: list[str] | None = None) -> int:
     if options.model:
         asyncio.run(research(options.model, options.place))
         return 0
-    lives, paid, asked = asyncio.run(measure())
-    print(f"processes      {lives}, the first was killed at tool call {_KILLED_AT}")
+    processes, paid, asked = asyncio.run(measure())
+    print(f"processes      {processes}, the first was killed at tool call {_KILLED_AT}")
     print(f"tool calls     {paid.total()}, of each source at most {max(paid.values(), default=0)}")
     print(f"model requests {asked.total()}, of each at most {max(asked.values(), default=0)}")
-    return 0 if lives == 2 and set(paid.values()) == set(asked.values()) == {1} else 1
+    return 0 if processes == 2 and set(paid.values()) == set(asked.values()) == {1} else 1
 
 
 if __name__ == "__main__":

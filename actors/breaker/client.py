@@ -218,13 +218,13 @@ class CoordinatorBreakers:
         self.report_in_flight = None
         self._heard = self._number
         self._reported_at_s = now_s
-        self.told(data, now_s)
+        self.apply_changes(data, now_s)
 
     def listen(self) -> bytes:
-        """The poll for changes; `told` takes the answer."""
+        """The poll for changes; `apply_changes` takes the answer."""
         return encode(Listen(self._policy_bytes, self._incarnation, self._version))
 
-    def told(self, data: bytes, now_s: float) -> None:
+    def apply_changes(self, data: bytes, now_s: float) -> None:
         """Apply the actor's changes."""
         reply: Reported = decode(data, Reported)
         if reply.incarnation != self._incarnation:  # versions restart with each incarnation of the actor
@@ -411,16 +411,16 @@ class ClusterBreakers:
         self._tasks: list[asyncio.Task[None]] = []
         self._is_reachable = True
         self.has_heard = asyncio.Event()  # from the actor, in this life
-        self.shard = CoordinatorBreakers(policy, client, self._wake, timings)
-        self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.shard.acquire
+        self.local = CoordinatorBreakers(policy, client, self._wake, timings)
+        self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.local.acquire
 
     def settle(self, permit: object, outcome: str) -> None:
         """Count how an attempt ended: "success", "failure" or "released"."""
-        self.shard.settle(permit, outcome, self._clock())
+        self.local.settle(permit, outcome, self._clock())
 
     def shut(self, scope: str, for_s: float) -> None:
         """Nothing of this scope shall be done for so long, here and in the whole cluster."""
-        self.shard.shut(scope, for_s, self._clock())
+        self.local.shut(scope, for_s, self._clock())
 
     def start(self) -> None:
         """Begin to report and to ask."""
@@ -438,10 +438,10 @@ class ClusterBreakers:
         self._tasks = []
         try:
             async with asyncio.timeout(_FLUSH_S):
-                if self.shard.report_in_flight is not None:
-                    await self._send_report(self.shard.report_in_flight)
-                while self.shard.has_unreported:
-                    await self._send_report(self.shard.take_report(self._clock()))
+                if self.local.report_in_flight is not None:
+                    await self._send_report(self.local.report_in_flight)
+                while self.local.has_unreported:
+                    await self._send_report(self.local.take_report(self._clock()))
         except TimeoutError:
             _log.warning("the breaker actor did not answer; it misses the last outcomes of this shard")
 
@@ -453,9 +453,9 @@ class ClusterBreakers:
         while True:
             self._report_wanted.clear()
             now_s = self._clock()
-            due_s = self.shard.next_report_at(now_s)
+            due_s = self.local.next_report_at(now_s)
             if due_s is not None and due_s <= now_s:
-                await self._send_report(self.shard.take_report(now_s))
+                await self._send_report(self.local.take_report(now_s))
                 continue
             try:
                 async with asyncio.timeout(None if due_s is None else due_s - now_s):
@@ -468,23 +468,23 @@ class ClusterBreakers:
         while (reply := await self._call("report", data)) is None:
             await asyncio.sleep(_BACK_OFF_S[min(tries, len(_BACK_OFF_S) - 1)])
             tries += 1
-        self.shard.reported(reply, self._clock())
+        self.local.reported(reply, self._clock())
         self.has_heard.set()
 
     async def _listen(self) -> None:
         tries = 0
         while True:
-            reply = await self._call("changes", self.shard.listen())
+            reply = await self._call("changes", self.local.listen())
             if reply is None:
                 await asyncio.sleep(_BACK_OFF_S[min(tries, len(_BACK_OFF_S) - 1)])
                 tries += 1
                 continue
             tries = 0
-            self.shard.told(reply, self._clock())
+            self.local.apply_changes(reply, self._clock())
 
     async def _ask_questions(self) -> None:
         while True:
-            data = self.shard.take_questions()
+            data = self.local.take_questions()
             if data is None:
                 self._question_wanted.clear()
                 await self._question_wanted.wait()
@@ -501,8 +501,8 @@ class ClusterBreakers:
                     await asyncio.sleep(_BACK_OFF_S[min(tries, len(_BACK_OFF_S) - 1)])
                     tries += 1
         except TimeoutError:
-            return self.shard.give_up(self._clock())
-        return self.shard.answered(reply, self._clock())
+            return self.local.give_up(self._clock())
+        return self.local.answered(reply, self._clock())
 
     async def _call(self, method: str, data: bytes) -> bytes | None:
         try:

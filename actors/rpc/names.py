@@ -46,8 +46,8 @@ def breaker(deployment: str) -> str:
     return f"{deployment}/breaker"
 
 
-def coordinator(deployment: str, shard: int) -> str:
-    return f"{deployment}/coordinator/{shard}"
+def coordinator(deployment: str, index: int) -> str:
+    return f"{deployment}/coordinator/{index}"
 
 
 def verifier(deployment: str, number: int) -> str:

@@ -48,8 +48,8 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
         return asyncio.run(kick_off(ctx))  # a crew blocks a thread of its event loop for each call, and a loop has few
 
     async def kick_off(ctx: StepContext) -> Any:
-        told, more = prompt(ctx), correction(ctx)
-        inputs = dict(told) if isinstance(told, Mapping) else {message: told}
+        request, more = prompt(ctx), correction(ctx)
+        inputs = dict(request) if isinstance(request, Mapping) else {message: request}
         runs = recorded_crew.copy()  # one crew in two runs mixes them up
         if more is not None:
             inputs["correction"] = more

@@ -81,9 +81,9 @@ def langgraph(
     return step_function(run, f"the graph {graph.get_name()!r}", returns)
 
 
-def _begin(told: Any, messages: str, more: str | None) -> dict[str, Any]:
+def _begin(request: Any, messages: str, more: str | None) -> dict[str, Any]:
     """The state that a graph begins with."""
-    state = dict(told) if isinstance(told, Mapping) else {messages: [("user", told)]}
+    state = dict(request) if isinstance(request, Mapping) else {messages: [("user", request)]}
     if more is not None and messages:
         state[messages] = [*state.get(messages, ()), ("user", more)]
     return state

@@ -35,8 +35,8 @@ def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = 
     runs = _recorded_workflow(workflow)
 
     async def run(ctx: StepContext) -> Any:
-        told, more = prompt(ctx), correction(ctx)
-        fields = dict(told) if isinstance(told, Mapping) else {message: told}
+        request, more = prompt(ctx), correction(ctx)
+        fields = dict(request) if isinstance(request, Mapping) else {message: request}
         if more is not None and message in fields:
             fields[message] = f"{fields[message]}\n\n{more}"
         handler = runs.run(**fields, **options)

@@ -36,8 +36,8 @@ def openai_agents(agent: Agent[Any], prompt: Prompt = prompt_of, **options: Any)
     starts = _recorded_agent(agent, {})
 
     async def run(ctx: StepContext) -> Any:
-        told = [prompt(ctx), correction(ctx)]
-        asked: Any = [{"role": "user", "content": text} for text in told if text is not None]
+        texts = [prompt(ctx), correction(ctx)]
+        asked: Any = [{"role": "user", "content": text} for text in texts if text is not None]
         result = await Runner.run(starts, asked, run_config=config, **options)
         while result.interruptions:
             state, pending = result.to_state(), result.interruptions

@@ -34,8 +34,8 @@ def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of, *
     def run(ctx: StepContext) -> Any:
         agent = make()
         _record(agent)
-        told = [prompt(ctx), correction(ctx)]
-        result = agent.run("\n\n".join(text for text in told if text is not None), return_full_result=True, **options)
+        texts = [prompt(ctx), correction(ctx)]
+        result = agent.run("\n\n".join(text for text in texts if text is not None), return_full_result=True, **options)
         if result.state != "success":
             raise AgentUnfinished(f"the agent has used up its {len(result.steps)} steps")
         return result.output

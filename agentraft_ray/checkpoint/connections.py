@@ -51,7 +51,7 @@ __all__ = [
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
 _SILENCE_S = 2.0  # a longer wait is logged
-_told: dict[str, float] = {}  # by the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds
+_quiet_until: dict[str, float] = {}  # by the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds
 _log = logging.getLogger("agentraft_ray")
 # Redis 6.2 wraps the error of a command that a script called, so that its code is inside the text.
 _PASSING = re.compile(r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b")
@@ -149,8 +149,8 @@ class StoreRetries:
         repair, now = repair_for(error), time.monotonic()
         if repair is Repair.NONE or now >= self.deadline:
             raise store_error(error, self.url, now - self.since, key) from error
-        if max(self.since + _SILENCE_S, _told.get(self.url, 0.0)) <= now <= self.deadline - _SILENCE_S:
-            _told[self.url] = self.deadline
+        if max(self.since + _SILENCE_S, _quiet_until.get(self.url, 0.0)) <= now <= self.deadline - _SILENCE_S:
+            _quiet_until[self.url] = self.deadline
             _log.warning("waiting for the store at %s, up to %.0f s more: %s", self.url, self.deadline - now, error)
         return repair
 

@@ -236,7 +236,7 @@ class _TaskInputs:
     """What the inputs of tasks are written as. They are encoded before it is known which code will read them, so classes are lost."""
 
     def __init__(self) -> None:
-        self._told: set[type] = set()
+        self._warned: set[type] = set()
         self._codec = Codec(self)
 
     def encode(self, inputs: Any) -> bytes:
@@ -244,8 +244,8 @@ class _TaskInputs:
         return self._codec.encode(inputs)
 
     def name_of(self, kind: type) -> None:
-        if is_data_class(kind) and kind not in self._told:
-            self._told.add(kind)
+        if is_data_class(kind) and kind not in self._warned:
+            self._warned.add(kind)
             what = "its value" if issubclass(kind, enum.Enum) else "its data"
             _log.warning("the inputs of a task hold a %s.%s: its steps get %s, without the class", kind.__module__, kind.__qualname__, what)
 

@@ -122,7 +122,7 @@ class EmbeddedServer:
             try:
                 with self._door():
                     self._drop_user()
-                    if self._nobody_uses_it():
+                    if self._is_unused():
                         self._stop()
             finally:
                 self._drop_user()
@@ -136,7 +136,7 @@ class EmbeddedServer:
         deadline = time.monotonic() + watch_s
         while (self.directory / "door.lock").exists():
             with self._mutex, self._door():
-                if self._nobody_uses_it():
+                if self._is_unused():
                     self._stop()
             if time.monotonic() >= deadline:
                 return
@@ -153,7 +153,7 @@ class EmbeddedServer:
         finally:
             os.close(fd)
 
-    def _nobody_uses_it(self) -> bool:
+    def _is_unused(self) -> bool:
         return self._can_lock("users.lock", fcntl.LOCK_EX)
 
     def _server_is_dead(self) -> bool:
@@ -207,7 +207,7 @@ class EmbeddedServer:
         try:
             _take(lock, fcntl.LOCK_EX, self._deadline(), f"the server's lock of {self.directory}")
             if not self._clean.exists():
-                binary.mend(self.directory)  # reads the whole log: 100 MB take seconds
+                binary.repair(self.directory)  # reads the whole log: 100 MB take seconds
             self._forget_clean_end()
             done = subprocess.run(  # noqa: S603 - our own arguments, no shell
                 [str(binary.path), *settings(binary, self.directory, self._socket)],

@@ -12,7 +12,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _NAME = ".agentraft"
 _RAY_CACHE = ("runtime_resources", "working_dir_files")  # below it is a directory for each version of a job's code, which Ray deletes
-_told: set[Path] = set()
+_warned: set[Path] = set()
 
 
 def default_directory() -> Path:
@@ -35,8 +35,8 @@ def _lasting(path: Path) -> Path:
         return path
     inside = parts[at + 3 :]  # of the copy
     found = Path.home().joinpath(_NAME, *(inside[1:] if inside[:1] == (_NAME,) else inside))
-    if full not in _told:
-        _told.add(full)
+    if full not in _warned:
+        _warned.add(full)
         _log.warning(
             "runs are kept in %s: the job's working directory is a copy that Ray deletes with its code. AGENTRAFT_HOME names another place",
             found,

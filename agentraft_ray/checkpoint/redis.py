@@ -166,7 +166,7 @@ class RunIndex:
         key = self._keys.open
         found: list[str] = []
         for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
-            found += await self._standing(here, "unfinished", names)
+            found += await self._in_part(here, "unfinished", names)
         return found
 
     async def finished_runs(self, older_than_s: float) -> list[str]:
@@ -178,7 +178,7 @@ class RunIndex:
         key = self._keys.finished
         found: list[str] = []
         for names in _chunks(await self._calls.read(lambda client: client.zrangebyscore(key, "-inf", before), key)):
-            found += await self._standing(here, "finished", names)
+            found += await self._in_part(here, "finished", names)
         return found
 
     async def list_runs(self, part: RunPart, count: int, before: RunPlace | None) -> list[RunPlace]:
@@ -190,8 +190,8 @@ class RunIndex:
             if not places:
                 break
             before = places[-1]
-            standing = set(await self._standing(here, part, [place.run_id for place in places]))
-            found += [place for place in places if place.run_id in standing]
+            in_part = set(await self._in_part(here, part, [place.run_id for place in places]))
+            found += [place for place in places if place.run_id in in_part]
         return found[:count]
 
     async def _indexed(self) -> LoopState:
@@ -215,7 +215,7 @@ class RunIndex:
         found = await self._calls.read(lambda client: client.zrange(key, newest, oldest, **words), key)
         return [RunPlace(int(score), name.decode()) for name, score in found]
 
-    async def _standing(self, here: LoopState, part: RunPart, run_ids: Sequence[str]) -> list[str]:
+    async def _in_part(self, here: LoopState, part: RunPart, run_ids: Sequence[str]) -> list[str]:
         """Those that belong to this part; the others are queued for their move."""
         found: list[str] = []
         for run_id, status in zip(run_ids, await self._statuses(run_ids), strict=True):

@@ -50,7 +50,7 @@ class ServerBinary(NamedTuple):
             return version <= _LAST_COMMON_FORMAT
         return self.is_valkey == by_valkey and self.version[:2] >= version
 
-    def mend(self, directory: Path) -> None:
+    def repair(self, directory: Path) -> None:
         """Before it starts: cut an unfinished transaction off the end of the log of a server that was killed while it wrote.
 
         Servers before Valkey 9.1.2 cut only its last command (valkey-io/valkey#4342). What is left of it waits in the log for the
@@ -106,7 +106,7 @@ def settings(binary: ServerBinary, directory: Path, path: Path) -> Sequence[str]
         "maxmemory-policy": "noeviction",
     }
     if binary.version < (7,):
-        chosen["aof-use-rdb-preamble"] = "no"  # its one file begins with it, and `mend` could not read it
+        chosen["aof-use-rdb-preamble"] = "no"  # its one file begins with it, and `repair` could not read it
     return [word for name, value in chosen.items() for word in (f"--{name}", value)]
 
 

@@ -74,18 +74,18 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
 def _after_failure(state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool) -> list[Announce]:
     if state.exhausted(step) or step in state.accusations:
         return []
-    told: list[Announce] = []
+    announced: list[Announce] = []
     if rejected and state.plan.policies.rollback_on_failure:
-        told.append(Announce("step_rollback", step, attempt, position, 1, detail=f"checkpoint_{state.committed}", at=at))
-    told.append(Announce("step_retry", step, attempt + 1, position, 2, hint=hint, detail="with hint" if hint else "", at=at))
-    return told
+        announced.append(Announce("step_rollback", step, attempt, position, 1, detail=f"checkpoint_{state.committed}", at=at))
+    announced.append(Announce("step_retry", step, attempt + 1, position, 2, hint=hint, detail="with hint" if hint else "", at=at))
+    return announced
 
 
 def _finished(record: RunFinished, position: int) -> list[Announce]:
     if record.outcome == "succeeded":
         return [Announce("run_success", -1, 0, position, 0, at=record.at)]
     message = record.error.message if record.error else record.outcome
-    told = [Announce("run_failed", -1, 0, position, 1, detail=message, at=record.at)]
+    announced = [Announce("run_failed", -1, 0, position, 1, detail=message, at=record.at)]
     if record.error is not None and record.error.kind == "CircuitBreakerOpen":
-        told.insert(0, Announce("breaker_open", -1, 0, position, 0, detail=message, at=record.at))
-    return told
+        announced.insert(0, Announce("breaker_open", -1, 0, position, 0, detail=message, at=record.at))
+    return announced

@@ -109,7 +109,7 @@ class RunMachine(Run):
         if not self._commands:
             return None
         commands, self._commands = tuple(self._commands), []
-        return Ready(self.token, self._index, self._head, (), (), self._head, (), (), (), *self._standing(), commands)
+        return Ready(self.token, self._index, self._head, (), (), self._head, (), (), (), *self._status_and_outcome(), commands)
 
     def take_commands(self) -> list[AnyCommand] | None:
         """The commands of the next `Ready`, at less cost, if that has no records; else None."""
@@ -118,7 +118,7 @@ class RunMachine(Run):
         commands, self._commands = self._commands, []
         return commands
 
-    def _standing(self) -> tuple[str, str]:
+    def _status_and_outcome(self) -> tuple[str, str]:
         """The run's status and outcome, as the store lists them."""
         state = self.state
         if state.finished is not None:
@@ -127,7 +127,7 @@ class RunMachine(Run):
 
     def _take_next(self) -> Ready:
         state = self.state
-        status, outcome = self._standing()
+        status, outcome = self._status_and_outcome()
         ready = Ready(
             self.token,
             self._index,
@@ -180,8 +180,8 @@ class RunMachine(Run):
     def permits(self) -> list[object]:
         """Permits of the breaker that are held now; a host that drops the machine gives them back."""
         own = [permit for attempt in self.attempts.values() for permit in (attempt.permit, attempt.probe)]
-        ahead = [one.permit for attempt in self.attempts.values() for one in attempt.speculation]
-        return [permit for permit in (*own, *ahead) if permit is not None]
+        speculative = [one.permit for attempt in self.attempts.values() for one in attempt.speculation]
+        return [permit for permit in (*own, *speculative) if permit is not None]
 
     # --- after each event --------------------------------------------------------------------------------------------------
 

@@ -260,8 +260,8 @@ class RunState:
 
     def dependents(self, suspect: int) -> tuple[tuple[int, int], ...]:
         """(step, position) of the suspect and its committed dependents: what a rollback to before it removes."""
-        fallen = [suspect, *(step for step in self.plan.descendants(suspect) if self._status[step])]
-        return tuple((step, self._positions[step]) for step in sorted(fallen))
+        removed_steps = [suspect, *(step for step in self.plan.descendants(suspect) if self._status[step])]
+        return tuple((step, self._positions[step]) for step in sorted(removed_steps))
 
     # --- the fold ----------------------------------------------------------------------------------------------------------
 

@@ -176,19 +176,19 @@ def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, *, 
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
-    ahead, attempt.speculation = attempt.speculation, []
+    speculative, attempt.speculation = attempt.speculation, []
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
-    if ahead:
-        _promote(run, ahead)
+    if speculative:
+        _promote(run, speculative)
 
 
-def _promote(run: Run, ahead: list[Speculation]) -> None:
+def _promote(run: Run, speculative: list[Speculation]) -> None:
     """The output that the first of these steps was made from is committed now: what was speculation is an attempt."""
-    one = ahead.pop(0)
+    one = speculative.pop(0)
     attempt = run.attempts[one.step] = Attempt(one.step, run.plan.step(one.step), 0, 0, None)
     attempt.permit, attempt.payload, attempt.cost = one.permit, one.payload, one.cost
-    attempt.verdict, attempt.speculation, attempt.phase = one.verdict, ahead, JUDGING
+    attempt.verdict, attempt.speculation, attempt.phase = one.verdict, speculative, JUDGING
     run.announce("step_start", one.step, 0)
     if one.verdict is None:
         judge(run, attempt)
@@ -397,8 +397,8 @@ def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
         run.persist(SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now))
         return
     removed = run.state.dependents(suspect)
-    fallen = {step for step, _ in removed}
+    removed_steps = {step for step, _ in removed}
     for other in list(run.attempts.values()):
-        if any(ancestor in fallen for ancestor in run.plan.parents(other.step)):
+        if any(ancestor in removed_steps for ancestor in run.plan.parents(other.step)):
             run.abandon(other)
     run.persist(RolledBack(suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now))

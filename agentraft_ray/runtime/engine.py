@@ -450,17 +450,17 @@ class LocalRuns:
         """The state of a run in its log; `sink` gets the events that it has not had yet. Raises RunNotFound, RunExpired."""
         environment = self.environment
         commits = Commits(environment.limits.result_steps_max)
-        told: list[Announce] = []
+        announced: list[Announce] = []
         after = None if sink is None else sink.position
 
         def note(state: RunState, record: Record) -> None:
             commits.note(record)
             if after is not None and state.index - 1 > after:
-                told.extend(announcements_of(state, record))
+                announced.extend(announcements_of(state, record))
 
         state = await environment.logs.fold(run_id, note)
         if sink is not None:
-            for announce in told:
+            for announce in announced:
                 sink.put(event_of(run_id, state.plan, announce))
         types, bytes_max = types_in_log(state, environment.output_types), environment.limits.cached_outputs_bytes_max
         outputs = RunOutputs(state, types, environment.store, environment.cipher, bytes_max)
@@ -630,13 +630,13 @@ class LocalRuns:
 
     async def _restore(self, run_id: str, claimed: Answer, sink: EventSink | None, commits: Commits) -> Recovered:
         """`Recovery.restore`, with its events sent to `sink` and its commits gathered for the result."""
-        told: list[Announce] = []
+        announced: list[Announce] = []
         first = _first_to_tell(sink, claimed)
 
         def note(state: RunState, record: Record) -> None:
             commits.note(record)
             if sink is not None and state.index > first:
-                told.extend(announcements_of(state, record))
+                announced.extend(announcements_of(state, record))
 
         recovered = await self.recovery.restore(run_id, claimed, note)
         state = recovered.state
@@ -644,7 +644,7 @@ class LocalRuns:
             tell = _teller(sink, run_id, state)
             if not sink.has_begun and first > 0:
                 tell(Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at))
-            for announce in told:
+            for announce in announced:
                 tell(announce)
         return recovered
 

@@ -60,7 +60,7 @@ CALLS_MAX = _LIMITS.step_calls_max
 _NAME_CHARS_MAX = 200
 _ARGUMENTS = Codec(sort_keys=True)
 _around: ContextVar[tuple[object, ...]] = ContextVar("agentraft_calls_around", default=())  # the calls inside of which this code runs
-_GOES_ON_S = 0.02  # in which a step whose call has returned makes the next one
+_NEXT_CALL_S = 0.02  # in which a step whose call has returned makes the next one
 _HAPPENED = ("yes", "no")
 _TEXT_CHARS_MAX = 2_000  # of a question and of an answer
 _OPTIONS_MAX = 100
@@ -259,7 +259,7 @@ class StepCalls:
                 self._look_soon()
 
     def _look_soon(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.call_later, _GOES_ON_S, self._look)
+        self._loop.call_soon_threadsafe(self._loop.call_later, _NEXT_CALL_S, self._look)
 
     def _look(self) -> None:
         """Stop the attempt when it does nothing but wait for answers: then people see all its questions together."""

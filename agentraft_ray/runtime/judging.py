@@ -127,9 +127,9 @@ class RunningVerdict:
 
     def returned(self, verdicts: Sequence[Verdict]) -> VerdictReturned:
         """The event for verdicts that were given; those that have had their bill already are free."""
-        first, *ahead = verdicts if self._billed is None else [_free(verdict) for verdict in verdicts]
-        seconds = first.seconds if ahead or self._billed is not None else self.seconds  # what had to be fetched for it counts too
-        return VerdictReturned(self.call, first.result, seconds, tuple(ahead))
+        first, *speculative = verdicts if self._billed is None else [_free(verdict) for verdict in verdicts]
+        seconds = first.seconds if speculative or self._billed is not None else self.seconds  # what had to be fetched for it counts too
+        return VerdictReturned(self.call, first.result, seconds, tuple(speculative))
 
 
 def _free(verdict: Verdict) -> Verdict:
@@ -172,7 +172,7 @@ async def opinions(
     previous: str,
     checked: Callable[[object], VerificationResult],
     first: tuple[int, int, bytes],
-    ahead: Sequence[tuple[int, bytes]],
+    speculative: Sequence[tuple[int, bytes]],
     spending: Spending,
     *,
     is_suspect: bool,
@@ -185,15 +185,17 @@ async def opinions(
         result = await verdict_about(compiled, about[0], partial(request, *about), previous, checked, is_suspect=is_suspect)
         return Verdict(result, time.perf_counter() - started)
 
-    if not ahead:
+    if not speculative:
         return [await one(previous, *first, spending)]
-    return await asyncio.gather(one(previous, *first, spending.part()), *(one("", step, 0, data, spending.part()) for step, data in ahead))
+    return await asyncio.gather(
+        one(previous, *first, spending.part()), *(one("", step, 0, data, spending.part()) for step, data in speculative)
+    )
 
 
-def follow(plan: Plan, step: int, data: bytes, ahead: Iterable[Payload], near: dict[int, bytes]) -> list[tuple[int, bytes]]:
+def follow(plan: Plan, step: int, data: bytes, speculative: Iterable[Payload], near: dict[int, bytes]) -> list[tuple[int, bytes]]:
     """The speculative steps after `step`, each with its encoded output; those outputs, and `data`, that of `step`, are put into `near`."""
     near[step] = data
-    found = [(one, payload.data) for one, payload in zip(plan.followers(step), ahead, strict=False) if payload.data is not None]
+    found = [(one, payload.data) for one, payload in zip(plan.followers(step), speculative, strict=False) if payload.data is not None]
     near.update(found)
     return found
 

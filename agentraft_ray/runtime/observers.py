@@ -57,10 +57,10 @@ class EventSink:
 
 def announcements_of(state: RunState, record: Record) -> list[Announce]:
     """The events of the last record in `state`: the same live and whenever the log is read again."""
-    told = announcements(state, record, state.index - 1)
-    if told and isinstance(record, OwnerClaimed):
-        return [msgspec.structs.replace(told[0], detail=resumed(state))]
-    return told
+    announced = announcements(state, record, state.index - 1)
+    if announced and isinstance(record, OwnerClaimed):
+        return [msgspec.structs.replace(announced[0], detail=resumed(state))]
+    return announced
 
 
 def resumed(state: RunState) -> str:
@@ -97,8 +97,8 @@ def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
 
 def events_behind(state: RunState, record: Record, place: tuple[int, int]) -> list[Event]:
     """The events of the last record in `state` that come after `place`."""
-    told = [announce for announce in announcements_of(state, record) if (announce.position, announce.n) > place]
-    return [event_of(state.run_id, state.plan, announce) for announce in told]
+    announced = [announce for announce in announcements_of(state, record) if (announce.position, announce.n) > place]
+    return [event_of(state.run_id, state.plan, announce) for announce in announced]
 
 
 async def logged_events(logs: RunLogs, run_id: str, after: str | None) -> AsyncIterator[Event]:

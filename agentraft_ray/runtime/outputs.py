@@ -425,7 +425,7 @@ class LoggedRuns:
             with run.lock:
                 is_new = not run.outputs.state.index
                 try:
-                    if is_new or self._goes_on(run):
+                    if is_new or self._has_same_prefix(run):
                         self._read_on(run)
                         self._make_room()
                         return run.outputs
@@ -477,7 +477,7 @@ class LoggedRuns:
                 size -= oldest.size_bytes
                 self._runs.popitem(last=False)
 
-    def _goes_on(self, run: _LoggedRun) -> bool:
+    def _has_same_prefix(self, run: _LoggedRun) -> bool:
         """Whether the log still has, at its place, the last record that was read; False for a run that was not read yet."""
         state = run.outputs.state
         if not state.index:

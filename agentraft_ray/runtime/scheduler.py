@@ -426,8 +426,8 @@ class Scheduler(Generic[R]):
             return
         if run.trace is not None:
             run.trace.asked(command)
-        ahead = tuple(_instant_speculative_verdicts(run, command, data)) if command.ahead and verdict.passed else ()
-        self._verdicts.append((run, VerdictReturned(command.call, verdict, 0.0, ahead), command.step))
+        speculative = tuple(_instant_speculative_verdicts(run, command, data)) if command.ahead and verdict.passed else ()
+        self._verdicts.append((run, VerdictReturned(command.call, verdict, 0.0, speculative), command.step))
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:

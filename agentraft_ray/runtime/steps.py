@@ -78,7 +78,7 @@ class _Thread:
             try:
                 work = self._work.get(timeout=_IDLE_S_MAX)
             except Empty:
-                if _idle.dismiss(self):
+                if _idle.retire(self):
                     return
                 continue  # work is on its way
             work()
@@ -104,7 +104,7 @@ class _IdleThreads:
         with self._changing:
             self._threads.append(thread)
 
-    def dismiss(self, thread: _Thread) -> bool:
+    def retire(self, thread: _Thread) -> bool:
         """Whether it may end: not if it was just taken."""
         with self._changing:
             if thread not in self._threads:
@@ -128,9 +128,9 @@ class StepThreads:
         self._threads_max = threads_max
         self._room = asyncio.Semaphore(threads_max)
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
-        self._is_told = False  # the event loop will process what has ended
+        self._is_notified = False  # the event loop will process what has ended
         self._abandoned: list[_Call] = []
-        self._owed: set[asyncio.Task[bool]] = set()
+        self._reclaiming: set[asyncio.Task[bool]] = set()
 
     @property
     def overdue(self) -> int:
@@ -147,9 +147,9 @@ class StepThreads:
 
     def take_room_back(self) -> None:
         """It continues at once; the next free slot is not given away."""
-        owed = asyncio.get_running_loop().create_task(self._room.acquire())
-        self._owed.add(owed)
-        owed.add_done_callback(self._owed.discard)
+        task = asyncio.get_running_loop().create_task(self._room.acquire())
+        self._reclaiming.add(task)
+        task.add_done_callback(self._reclaiming.discard)
 
     async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
         """`fn(ctx)` in a thread, in a copy of the caller's context. Cancelling it abandons the function, which runs to its end."""
@@ -206,13 +206,13 @@ class StepThreads:
         here.name = _IDLE
         _idle.give_back(thread)  # before the end is reported: the next step takes this thread, not a new one
         self._ended.append((call, output, failure))
-        if not self._is_told:
-            self._is_told = True
+        if not self._is_notified:
+            self._is_notified = True
             with contextlib.suppress(RuntimeError):  # the loop has closed: no one awaits an abandoned step
                 loop.call_soon_threadsafe(self._settle)
 
     def _settle(self) -> None:
-        self._is_told = False  # before the check: whatever ends from here on reports again
+        self._is_notified = False  # before the check: whatever ends from here on reports again
         while self._ended:
             call, output, error = self._ended.popleft()
             self._room.release()

@@ -56,9 +56,9 @@ class WatchedLoop:
                 self._name(loop, blocked_s)
         elif self._busy():
             self._asked_at = time.monotonic()
-            loop.call_soon_threadsafe(self._lives)
+            loop.call_soon_threadsafe(self._on_heartbeat)
 
-    def _lives(self) -> None:
+    def _on_heartbeat(self) -> None:
         self._asked_at = None
 
     def _name(self, loop: asyncio.AbstractEventLoop, blocked_s: float) -> None:

@@ -46,8 +46,8 @@ class ClusterHost:
             raise not_served(name, self._coordinators)
         return await self._cluster.background.wait(self._cluster.accept(known.compiled, run_id, task))
 
-    async def go_on(self, run_id: str) -> bool:
-        """See `Host.go_on`."""
+    async def resume(self, run_id: str) -> bool:
+        """See `Host.resume`."""
         plan = await self._ledger.logs.admitted_plan(run_id)
         if await definition_in(self._ledger.store, plan) is None:  # started by a script: the cluster needs its definition
             for known in self._coordinators.values():
@@ -61,7 +61,7 @@ class ClusterHost:
         await self._cluster.background.wait(self._cluster.look(run_id))
         meta = await self._ledger.logs.meta(run_id)
         if meta.status != "finished" and not await self._ledger.store.lease_alive(meta.token.owner):
-            await self.go_on(run_id)
+            await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
         """See `Host.breakers`; from the cluster's latest snapshot."""

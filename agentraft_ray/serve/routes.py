@@ -341,7 +341,7 @@ async def cancel_run(run_id: RunPath, services: Serving, who: Decider, idempoten
 async def retry_run(run_id: RunPath, services: Serving, who: Decider, asked: Retrying | None = None) -> Forked:
     """Try a run again that has failed or was cancelled: under its own id and keys, from where it failed, with fresh retries."""
     await services.ledger.retry(run_id, budget=budget_of(asked.budget if asked is not None else {}), by=who.name)
-    return Forked(run_id=run_id, is_driven=await services.host.go_on(run_id))
+    return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
 
 @run_router.post("/{run_id}/fork", status_code=201, response_model=Forked, responses=problems(404, 409, 410))
@@ -352,7 +352,7 @@ async def fork_run(
     new_id = asked.run_id or key_id(who, idempotency_key, "fork", run_id) or None
     made = await services.ledger.fork(run_id, asked.step, new_id=new_id, new_keys=asked.new_keys)
     response.headers["location"] = _path(made)
-    return Forked(run_id=made, is_driven=await services.host.go_on(made))
+    return Forked(run_id=made, is_driven=await services.host.resume(made))
 
 
 def _path(run_id: str) -> str:

@@ -122,7 +122,7 @@ class Host(Protocol):
     async def start(self, name: str, task: Task, run_id: str) -> bool:
         """Start a run; whether it is a new one. Returns when it is stored. Raises InvalidConfig, RunIdConflict ..."""
 
-    async def go_on(self, run_id: str) -> bool:
+    async def resume(self, run_id: str) -> bool:
         """Have an unfinished run driven; whether it is. Raises RunNotFound."""
 
     async def look(self, run_id: str) -> None:
@@ -149,8 +149,8 @@ class ReadOnlyHost:
         """See `Host.start`."""
         raise not_served(name, ())
 
-    async def go_on(self, run_id: str) -> bool:
-        """See `Host.go_on`."""
+    async def resume(self, run_id: str) -> bool:
+        """See `Host.resume`."""
         return False
 
     async def look(self, run_id: str) -> None:
@@ -217,8 +217,8 @@ class LocalHost:
         handle = await self._coordinators[known.fingerprint].submit(task, run_id=run_id)
         return handle.created
 
-    async def go_on(self, run_id: str) -> bool:
-        """See `Host.go_on`."""
+    async def resume(self, run_id: str) -> bool:
+        """See `Host.resume`."""
         coordinator = self._coordinators.get((await self._ledger.logs.admitted_plan(run_id)).fingerprint)
         if coordinator is None:
             return False
@@ -230,7 +230,7 @@ class LocalHost:
         for coordinator in self._coordinators.values():
             if await coordinator.look(run_id):
                 return
-        await self.go_on(run_id)
+        await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
         """See `Host.breakers`."""
@@ -268,7 +268,7 @@ class LocalHost:
                     try:
                         forked_from = (await self._ledger.logs.first_record(place.run_id)).forked_from
                         if not is_partial(forked_from, meta):  # to complete it, fork it again, or cancel it
-                            await self.go_on(place.run_id)
+                            await self.resume(place.run_id)
                     except StoreUnavailable:
                         raise
                     except AgentRaftError as error:

@@ -198,9 +198,9 @@ def _made_in_a_worker(suite: Callable[[], AgentConformance], base_url: str, tool
         return _agent_in_a_worker(suite, base_url, tools_url)
 
 
-def _for_workers(like: StepFunction, suite: type[AgentConformance], desk: Researcher) -> StepFunction:
+def _for_workers(like: StepFunction, suite: type[AgentConformance], researcher: Researcher) -> StepFunction:
     """A step that can travel, and makes its agent where it arrives. It is sync or async as `like` is."""
-    make = functools.partial(_made_in_a_worker, suite, desk.server.base_url("openai"), desk.tools.base_url("openai"))
+    make = functools.partial(_made_in_a_worker, suite, researcher.server.base_url("openai"), researcher.tools.base_url("openai"))
 
     async def agent(ctx: StepContext) -> Any:
         return await (await asyncio.to_thread(make))(ctx)
@@ -225,24 +225,26 @@ class AgentConformance:
         """A step of an agent with two tools, whose model is `any` at `base_url`, with any key. `order` needs an approval."""
         raise NotImplementedError("return the step function that the adapter makes of an agent")
 
-    def coordinator(self, desk: Researcher, verifier: Verifier | None = None, **options: Any) -> Coordinator:
+    def coordinator(self, researcher: Researcher, verifier: Verifier | None = None, **options: Any) -> Coordinator:
         """A new one, as in another process: the agent is created again as well."""
-        fn = self.agent(desk.server.base_url("openai"), desk.look_up, desk.order)
-        where: dict[str, Any] = {"store": desk.store, "limits": _QUICK}
+        fn = self.agent(researcher.server.base_url("openai"), researcher.look_up, researcher.order)
+        where: dict[str, Any] = {"store": researcher.store, "limits": _QUICK}
         if self.cluster is not None:
-            fn, where = _for_workers(fn, type(self), desk), {"cluster": self.cluster}
-        made = wrap(Pipeline([Step("agent", fn, **options)], f"conformance {desk.name}"), verifier=verifier or RulesVerifier(), **where)
-        desk.at_exit(made.close)
+            fn, where = _for_workers(fn, type(self), researcher), {"cluster": self.cluster}
+        made = wrap(
+            Pipeline([Step("agent", fn, **options)], f"conformance {researcher.name}"), verifier=verifier or RulesVerifier(), **where
+        )
+        researcher.at_exit(made.close)
         return made
 
-    async def run(self, desk: Researcher, topic: str, **options: Any) -> RunResult:
+    async def run(self, researcher: Researcher, topic: str, **options: Any) -> RunResult:
         """The result of a run about `topic`."""
-        return await self.coordinator(desk, **options).run(Task(f"Research {topic}", id=desk.run_id(topic)))
+        return await self.coordinator(researcher, **options).run(Task(f"Research {topic}", id=researcher.run_id(topic)))
 
-    async def run_over_a_crash(self, desk: Researcher, topics: Sequence[str], when: Callable[[], bool]) -> list[RunResult]:
+    async def run_over_a_crash(self, researcher: Researcher, topics: Sequence[str], when: Callable[[], bool]) -> list[RunResult]:
         """The results of runs whose process is lost `when` they have got somewhere: workers are killed, a coordinator is replaced."""
-        first = self.coordinator(desk)
-        runs = [asyncio.create_task(first.run(Task(f"Research {topic}", id=desk.run_id(topic)))) for topic in topics]
+        first = self.coordinator(researcher)
+        runs = [asyncio.create_task(first.run(Task(f"Research {topic}", id=researcher.run_id(topic)))) for topic in topics]
         await _until(lambda: when() or any(run.done() for run in runs))
         assert not [run.result().error for run in runs if run.done()], "a run has ended before its crash"
         if self.cluster is not None:
@@ -253,14 +255,14 @@ class AgentConformance:
         for run in runs:
             run.cancel()
         await asyncio.gather(*runs, return_exceptions=True)
-        second = self.coordinator(desk)
-        return await asyncio.gather(*(second.resume(desk.run_id(topic)) for topic in topics))
+        second = self.coordinator(researcher)
+        return await asyncio.gather(*(second.resume(researcher.run_id(topic)) for topic in topics))
 
     async def test_it_answers_and_books_what_the_server_counts(self) -> None:
-        async with Researcher() as desk:
-            result = await self.run(desk, "otters")
+        async with Researcher() as researcher:
+            result = await self.run(researcher, "otters")
         assert result.output == _answer("otters"), result.error
-        assert result.cost.tokens == desk.tokens == sum(_TOKENS) * (LOOK_UPS + 1)
+        assert result.cost.tokens == researcher.tokens == sum(_TOKENS) * (LOOK_UPS + 1)
 
     async def test_stopped_at_each_call_in_turn_it_finishes_and_repeats_none_that_was_recorded(self) -> None:
         stops = {f"stop{number}": number for number in range(2 * LOOK_UPS + 1)}
@@ -270,11 +272,13 @@ class AgentConformance:
             topic = what.split(maxsplit=1)[0]
             calls[topic].append(what)
             if len(calls[topic]) == stops[topic] + 1:
-                await desk.hang()
+                await researcher.hang()
 
-        async with Researcher() as desk:
-            desk.began = began
-            results = await self.run_over_a_crash(desk, list(stops), lambda: all(len(calls[topic]) > at for topic, at in stops.items()))
+        async with Researcher() as researcher:
+            researcher.began = began
+            results = await self.run_over_a_crash(
+                researcher, list(stops), lambda: all(len(calls[topic]) > at for topic, at in stops.items())
+            )
         for (topic, at), result in zip(stops.items(), results, strict=True):
             made = calls[topic]
             assert result.output == _answer(topic), result.error
@@ -291,11 +295,11 @@ class AgentConformance:
                 raise LookupError("the library is closed")
             if what == last and not before:
                 before.update(calls)
-                await desk.hang()
+                await researcher.hang()
 
-        async with Researcher() as desk:
-            desk.began = began
-            [result] = await self.run_over_a_crash(desk, ["otters"], lambda: bool(before))
+        async with Researcher() as researcher:
+            researcher.began = began
+            [result] = await self.run_over_a_crash(researcher, ["otters"], lambda: bool(before))
         assert result.output == _answer("otters"), result.error
         assert calls - before == Counter([last])
 
@@ -303,28 +307,28 @@ class AgentConformance:
         def judged(request: VerifyInput) -> VerificationResult:
             return VerificationResult.ok() if request.attempt else VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the river.")
 
-        async with Researcher() as desk:
-            result = await self.run(desk, "otters", verifier=CallableVerifier(judged))
+        async with Researcher() as researcher:
+            result = await self.run(researcher, "otters", verifier=CallableVerifier(judged))
         assert result.success, result.error
-        texts = [str(asked.body["messages"]) for asked in desk.server.asked]
+        texts = [str(asked.body["messages"]) for asked in researcher.server.asked]
         assert ["Name the river." in text for text in texts] == [False] * (LOOK_UPS + 1) + [True] * (LOOK_UPS + 1)
         assert not [text for text in texts if "About otters" in text]
-        assert result.cost.tokens == desk.tokens
+        assert result.cost.tokens == researcher.tokens
 
     async def test_an_approval_comes_from_another_process_and_what_was_approved_happens_once(self) -> None:
         for answer in ("yes", "no") if self.asks else ():
-            async with Researcher() as desk:
-                waiting = await self.run(desk, "orders")
+            async with Researcher() as researcher:
+                waiting = await self.run(researcher, "orders")
                 assert waiting.status == "waiting", waiting.error
                 assert "order" in waiting.waiting_for[0]
-                assert desk.used == []
-                other = self.coordinator(desk)
-                await other.answer(desk.run_id("orders"), answer)
-                result = await other.resume(desk.run_id("orders"))
+                assert researcher.used == []
+                other = self.coordinator(researcher)
+                await other.answer(researcher.run_id("orders"), answer)
+                result = await other.resume(researcher.run_id("orders"))
             assert result.success, result.error
-            assert desk.used == (["orders"] if answer == "yes" else [])
-            assert set(desk.requests.values()) == {1}
-            assert result.cost.tokens == desk.tokens
+            assert researcher.used == (["orders"] if answer == "yes" else [])
+            assert set(researcher.requests.values()) == {1}
+            assert result.cost.tokens == researcher.tokens
 
     async def test_runs_at_once_keep_apart(self) -> None:
         topics = [f"topic{number}" for number in range(20)]
@@ -335,14 +339,14 @@ class AgentConformance:
                 began.add(what)
                 await _until(lambda: len(began) == len(topics))
 
-        async with Researcher() as desk:
-            desk.began = together
-            coordinator = self.coordinator(desk)
-            runs = asyncio.gather(*(coordinator.run(Task(f"Research {topic}", id=desk.run_id(topic))) for topic in topics))
+        async with Researcher() as researcher:
+            researcher.began = together
+            coordinator = self.coordinator(researcher)
+            runs = asyncio.gather(*(coordinator.run(Task(f"Research {topic}", id=researcher.run_id(topic))) for topic in topics))
             results = await asyncio.wait_for(runs, _SOON_S)
         assert [result.output for result in results] == [_answer(topic) for topic in topics]
         assert {result.cost.tokens for result in results} == {sum(_TOKENS) * (LOOK_UPS + 1)}
-        assert set(desk.requests.values()) == {1}
+        assert set(researcher.requests.values()) == {1}
 
     async def test_nothing_of_an_attempt_goes_on_after_its_time_and_what_it_has_used_is_booked(self) -> None:
         calls: list[str] = []
@@ -353,10 +357,10 @@ class AgentConformance:
             if what.endswith("request 1"):
                 await goes_on.wait()
 
-        async with Researcher() as desk:
-            desk.began = began
+        async with Researcher() as researcher:
+            researcher.began = began
             for number, timeout_s in enumerate(_TIMEOUTS_S):  # a busy machine needs longer to get to the second request
-                result = await self.run(desk, f"late{number}", timeout_s=timeout_s, max_errors=0)
+                result = await self.run(researcher, f"late{number}", timeout_s=timeout_s, max_errors=0)
                 if f"late{number} request 1" in calls:
                     break
             assert not result.success
@@ -367,14 +371,14 @@ class AgentConformance:
 
     async def test_each_attempt_asks_a_server_that_is_broken_once(self) -> None:
         for status in (400, 500):  # clients repeat the second one by themselves
-            async with Researcher() as desk:
-                desk.status = status
-                result = await self.run(desk, "otters", max_errors=1)
+            async with Researcher() as researcher:
+                researcher.status = status
+                result = await self.run(researcher, "otters", max_errors=1)
             assert not result.success
-            assert len(desk.server.asked) == result.steps[0].attempts == 2, f"with status {status}: {result.error}"
+            assert len(researcher.server.asked) == result.steps[0].attempts == 2, f"with status {status}: {result.error}"
 
     async def test_an_agent_that_never_ends_fails_and_commits_nothing(self) -> None:
-        async with Researcher() as desk:
-            result = await self.run(desk, "endless", max_errors=0)
+        async with Researcher() as researcher:
+            result = await self.run(researcher, "endless", max_errors=0)
         assert not result.success
         assert result.output is None

@@ -17,7 +17,7 @@ from agentraft_ray.verifier.content import strict_json
 __all__ = ["REPLY_CHARS_MAX", "Judgement", "ParseFailure", "parse_reply"]
 
 REPLY_CHARS_MAX = 200_000
-_MENDED_CHARS_MAX = 10_000  # of an object that is no JSON: repairing takes longer than reading
+_REPAIRED_CHARS_MAX = 10_000  # of an object that is no JSON: repairing takes longer than reading
 _SAID_CHARS_MAX = 80
 _REASONING_CHARS_MAX = 2_000
 _CLASSES_NAMED_MAX = 2  # a text that names more of them speaks about classes
@@ -209,12 +209,12 @@ def _read(text: str) -> tuple[Any, bool]:
     try:
         return strict_json(text), True
     except ValueError:
-        if len(text) > _MENDED_CHARS_MAX or not _VERDICT_WORD.search(text):
+        if len(text) > _REPAIRED_CHARS_MAX or not _VERDICT_WORD.search(text):
             raise
-        return strict_json(_TOKEN.sub(_mended, text)), False
+        return strict_json(_TOKEN.sub(_repaired, text)), False
 
 
-def _mended(token: re.Match[str]) -> str:
+def _repaired(token: re.Match[str]) -> str:
     """A token as JSON has it: comments and commas before an end are nothing there."""
     if token["word"]:
         return _WORDS[token["word"]]

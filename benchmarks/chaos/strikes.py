@@ -121,8 +121,8 @@ class Striker:
         index = int(fault.victim * SHARDS)
         name = names.coordinator(self._deployment, index)
         pid = await self._pid(name)
-        await self._until(lambda: bool(self._of_shard(index)))
-        affected = self._of_shard(index)
+        await self._until(lambda: bool(self._of_coordinator(index)))
+        affected = self._of_coordinator(index)
         strike = self._kill(fault.kind, name, pid)
         return await self._recovered(strike, affected, claimed=True)
 
@@ -156,8 +156,8 @@ class Striker:
         index = int(fault.victim * SHARDS)
         name = names.coordinator(self._deployment, index)
         pid = await self._pid(name)
-        await self._until(lambda: bool(self._of_shard(index)))
-        affected = self._of_shard(index)
+        await self._until(lambda: bool(self._of_coordinator(index)))
+        affected = self._of_coordinator(index)
         strike, began = Strike(fault.kind, f"{name} (pid {pid})", time.time()), time.monotonic()
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -228,7 +228,7 @@ class Striker:
                     raise
                 time.sleep(_POLL_S)
 
-    def _of_shard(self, index: int) -> set[str]:
+    def _of_coordinator(self, index: int) -> set[str]:
         """What is in flight of the runs that a coordinator owns: not always those of its number, it may have taken over others."""
         with contextlib.suppress(redis.RedisError):
             owners = self._watch.owners(self._tally.open_now() & self._live())

@@ -21,7 +21,7 @@ from examples.audit_documents.pipeline import Audit, audit_of
 from examples.audit_documents.progress import Progress, ending
 
 OK, FAILED, USAGE, INTERRUPTED = 0, 1, 2, 130
-_PATIENCE_S = 1.5
+_SILENCE_S = 1.5
 _PROGRAM = "python -m examples.audit_documents"
 
 
@@ -131,7 +131,7 @@ async def _until_interrupted(work: Coroutine[None, None, RunResult], progress: P
     """The result, or None when Ctrl-C or a TERM signal came first: what is committed by then stays committed."""
     running = asyncio.ensure_future(work)
     loop = asyncio.get_running_loop()
-    patience = loop.call_later(_PATIENCE_S, progress.explain_silence)
+    timer = loop.call_later(_SILENCE_S, progress.explain_silence)
 
     def stop() -> None:
         progress.announce_stop()
@@ -144,7 +144,7 @@ async def _until_interrupted(work: Coroutine[None, None, RunResult], progress: P
     except asyncio.CancelledError:
         return None
     finally:
-        patience.cancel()
+        timer.cancel()
         for one in (signal.SIGINT, signal.SIGTERM):
             loop.remove_signal_handler(one)
 

@@ -38,7 +38,7 @@ class Shard:
 
     @property
     def state(self) -> BreakerState:
-        return self.breakers.shard.state(SCOPE, time.time())
+        return self.breakers.local.state(SCOPE, time.time())
 
 
 @pytest.fixture
@@ -86,9 +86,9 @@ async def test_a_lost_reply_makes_no_outcome_count_twice(shards: tuple[Shard, Sh
     one.peer.lose_replies = 3
     one.end("failure", 2)
     await until(lambda: one.peer.lose_replies == 0)
-    await until(lambda: one.breakers.shard.report_in_flight is None and not one.breakers.shard.has_unreported)
+    await until(lambda: one.breakers.local.report_in_flight is None and not one.breakers.local.has_unreported)
     two.end("success")
-    await until(lambda: not two.breakers.shard.has_unreported)
+    await until(lambda: not two.breakers.local.has_unreported)
     assert one.state is BreakerState.CLOSED
 
 
@@ -96,7 +96,7 @@ async def test_an_actor_that_is_away_delays_nobody_and_hears_everything_when_it_
     cluster: Cluster, shards: tuple[Shard, Shard], caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = shards
-    await until(lambda: one.breakers.shard._version == 0 and not one.breakers.shard._is_urgent)
+    await until(lambda: one.breakers.local._version == 0 and not one.breakers.local._is_urgent)
     one.peer.is_cut_off = True
     one.end("failure", 3)
     assert one.state is not BreakerState.CLOSED

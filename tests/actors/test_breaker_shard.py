@@ -506,7 +506,7 @@ async def test_what_one_shard_says_about_a_scope_holds_for_all_as_soon_as_they_l
     assert not listening.done()
     await first.report()
     async with asyncio.timeout(5):
-        second.breakers.told(await listening, second.now_s)
+        second.breakers.apply_changes(await listening, second.now_s)
     assert (first.state, second.state) == (OPEN, OPEN)
     cluster.clock.now_s += 3599.0
     for shard in (first, second):
@@ -523,7 +523,7 @@ async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster
     first, second = await shards(cluster)
     first.fail(3)
     await first.report()
-    second.breakers.told(await cluster.actor.changes(second.breakers.listen()), second.now_s)
+    second.breakers.apply_changes(await cluster.actor.changes(second.breakers.listen()), second.now_s)
     cluster.clock.now_s += POLICY.cooldown_s
     assert second.ask() is None
     (probe,) = await second.question()
@@ -531,10 +531,10 @@ async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster
     second.end(probe.permit, "success")
     await second.report()  # closed, in a new generation
     first.breakers.shut(SCOPE, 60.0, first.now_s)
-    first.breakers.told(await cluster.actor.changes(first.breakers.listen()), first.now_s)
+    first.breakers.apply_changes(await cluster.actor.changes(first.breakers.listen()), first.now_s)
     assert first.state is OPEN
     await first.report()
-    second.breakers.told(await cluster.actor.changes(second.breakers.listen()), second.now_s)
+    second.breakers.apply_changes(await cluster.actor.changes(second.breakers.listen()), second.now_s)
     assert (first.state, second.state) == (OPEN, OPEN)
 
 
@@ -542,5 +542,5 @@ async def test_who_listens_is_answered_in_the_end_also_without_news() -> None:
     quiet = Cluster(BreakerSettings(write_every_s=0.02, store_wait_s=0.5, listen_s=0.05))
     (shard,) = await shards(quiet, 1)
     async with asyncio.timeout(5):
-        shard.breakers.told(await quiet.actor.changes(shard.breakers.listen()), shard.now_s)
+        shard.breakers.apply_changes(await quiet.actor.changes(shard.breakers.listen()), shard.now_s)
     assert shard.state is CLOSED

@@ -111,11 +111,11 @@ async def test_steps_wait_for_workers_of_their_own_until_somebody_starts_them(cl
     subscriber = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
 
     class Hands:
-        async def hire(self, name: str, group: str) -> None:
+        async def start_worker(self, name: str, group: str) -> None:
             cluster._makers[name] = cluster._makers[cluster.workers[0]]
             cluster.begin(name)
 
-        async def dismiss(self, name: str) -> None:
+        async def stop_actor(self, name: str) -> None:
             cluster.kill(name, again=False)
 
         async def answers(self, name: str) -> bool:

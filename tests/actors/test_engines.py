@@ -219,13 +219,13 @@ class ActorOperations:
 
     def __init__(self, *says: EngineState | None) -> None:
         self.says = [None if one is None else encode(one) for one in says]
-        self.hired: list[str] = []
+        self.started: list[str] = []
         self.waits: list[float] = []
-        self.dismissed: list[str] = []
+        self.stopped: list[str] = []
         self.told: dict[str, Any] = {}
 
-    async def hire_engine(self, name: str, settings: EngineSettings) -> None:
-        self.hired.append(name)
+    async def start_engine(self, name: str, settings: EngineSettings) -> None:
+        self.started.append(name)
 
     async def engine_state(self, name: str, wait_s: float) -> bytes | None:
         self.waits.append(wait_s)
@@ -234,33 +234,33 @@ class ActorOperations:
     async def figures(self, name: str) -> dict[str, Any]:
         return self.told
 
-    async def dismiss(self, name: str) -> None:
-        self.dismissed.append(name)
+    async def stop_actor(self, name: str) -> None:
+        self.stopped.append(name)
 
 
-def deployed(hands: ActorOperations, count: int = 1) -> EngineActors:
-    return EngineActors("local", ["verifier"], hands, count=count, sleep=lambda _: asyncio.sleep(0))
+def deployed(operations: ActorOperations, count: int = 1) -> EngineActors:
+    return EngineActors("local", ["verifier"], operations, count=count, sleep=lambda _: asyncio.sleep(0))
 
 
 async def test_engines_are_started_once_and_waited_for() -> None:
-    hands = ActorOperations(None, EngineState(""), EngineState("vllm-test-cpu"))
-    of = deployed(hands, count=2)
+    operations = ActorOperations(None, EngineState(""), EngineState("vllm-test-cpu"))
+    of = deployed(operations, count=2)
     await of.make([SETTINGS])
     await of.make([SETTINGS])
-    assert hands.hired == [names.engine("local", SETTINGS.key, number) for number in range(2)] == of.names
+    assert operations.started == [names.engine("local", SETTINGS.key, number) for number in range(2)] == of.names
 
 
 async def test_an_actor_is_asked_often_enough_to_be_heard_before_its_time_is_up() -> None:
-    hands = ActorOperations(EngineState(""), EngineState("vllm-test-cpu"))
-    await deployed(hands).make([SETTINGS])
-    assert max(hands.waits) < SETTINGS.start_s / 10
+    operations = ActorOperations(EngineState(""), EngineState("vllm-test-cpu"))
+    await deployed(operations).make([SETTINGS])
+    assert max(operations.waits) < SETTINGS.start_s / 10
 
 
-async def test_an_engine_that_cannot_start_is_refused_and_dismissed() -> None:
-    hands = ActorOperations(EngineState("", VerifierFault(FaultKind.UNAVAILABLE, "the weights were cut short", "vllm")))
+async def test_an_engine_that_cannot_start_is_refused_and_stopped() -> None:
+    operations = ActorOperations(EngineState("", VerifierFault(FaultKind.UNAVAILABLE, "the weights were cut short", "vllm")))
     with pytest.raises(InvalidConfig, match="no engine for the verifier: the weights were cut short"):
-        await deployed(hands).make([SETTINGS])
-    assert hands.dismissed == hands.hired
+        await deployed(operations).make([SETTINGS])
+    assert operations.stopped == operations.started
 
 
 @pytest.mark.parametrize(("says", "why"), [(None, "may lack the CPUs or GPUs"), (EngineState(""), "is still loading")])
@@ -270,17 +270,17 @@ async def test_an_engine_that_does_not_come_in_time_says_what_it_lacks(says: Eng
 
 
 async def test_an_engine_that_a_verifier_turns_out_to_ask_is_started() -> None:
-    hands = ActorOperations(EngineState("vllm-test-cpu"))
-    of = deployed(hands)
-    hands.told = {"engines_wanted": base64.b64encode(encode([SETTINGS])).decode()}
+    operations = ActorOperations(EngineState("vllm-test-cpu"))
+    of = deployed(operations)
+    operations.told = {"engines_wanted": base64.b64encode(encode([SETTINGS])).decode()}
     await of.look()
     await of.look()
-    assert hands.hired == of.names
+    assert operations.started == of.names
     assert wanted_in({"engines_wanted": "not in base64!"}) == []
 
 
 async def test_a_round_that_fails_is_followed_by_the_next_one() -> None:
-    hands = ActorOperations(EngineState("vllm-test-cpu"))
+    operations = ActorOperations(EngineState("vllm-test-cpu"))
     failures = [AgentRaftError("the verifier failed in stats")]
 
     async def figures(name: str) -> dict[str, Any]:
@@ -288,10 +288,10 @@ async def test_a_round_that_fails_is_followed_by_the_next_one() -> None:
             raise failures.pop()
         return {"engines_wanted": base64.b64encode(encode([SETTINGS])).decode()}
 
-    hands.figures = figures  # type: ignore[method-assign]
-    task = asyncio.create_task(deployed(hands).run())
-    await until(lambda: hands.hired or task.done(), "the engine is started")
+    operations.figures = figures  # type: ignore[method-assign]
+    task = asyncio.create_task(deployed(operations).run())
+    await until(lambda: operations.started or task.done(), "the engine is started")
     task.cancel()
     await asyncio.wait([task])
     assert task.cancelled()
-    assert hands.hired
+    assert operations.started

@@ -56,7 +56,7 @@ def test_it_never_leaves_its_bounds_and_never_ends_what_is_busy(looks: list[tupl
 
 
 class Office:
-    """Hands that note what they are told. `work` = requests at a worker; hired workers come when `comes` says so."""
+    """Operations that record their calls. `work` = requests at a worker; started workers come when `comes` says so."""
 
     def __init__(self) -> None:
         self.there: set[str] = set()
@@ -67,11 +67,11 @@ class Office:
         self.refusals = 0  # so many times coordinators cannot be told
         self.losses = 0  # so many times one of them does not hear it
 
-    async def hire(self, name: str, group: str) -> None:
+    async def start_worker(self, name: str, group: str) -> None:
         if self.comes:
             self.there.add(name)
 
-    async def dismiss(self, name: str) -> None:
+    async def stop_actor(self, name: str) -> None:
         assert not self.work.get(name), "it had work"
         self.there.discard(name)
 

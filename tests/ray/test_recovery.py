@@ -135,12 +135,12 @@ def test_a_coordinator_that_slept_past_its_lease_finds_its_runs_taken(hardy: Clu
 
 
 def hardy_lease_s(cluster: Cluster) -> float:
-    return cluster._shard.limits.lease_ttl_s
+    return cluster._spec.limits.lease_ttl_s
 
 
 def server_of(cluster: Cluster) -> int:
     """The pid of the server of its embedded store."""
-    directory = str(cluster._shard.store.place).encode()
+    directory = str(cluster._spec.store.place).encode()
     found = []
     for file in Path("/proc").glob("[0-9]*/cmdline"):
         try:

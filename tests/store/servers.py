@@ -55,7 +55,7 @@ class TestServer:
         words = [part for name, value in self.settings.items() for part in (f"--{name.replace('_', '-')}", value)]
         ours = ["--unixsocket", str(self.socket), "--dir", str(self.directory), "--daemonize", "no"]
         port = [] if "port" in self.settings else ["--port", "0"]
-        identify(self.binary).mend(self.directory)
+        identify(self.binary).repair(self.directory)
         self.process = subprocess.Popen([self.binary, *ours, *port, *words], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         deadline = time.monotonic() + _START_S
         while not self._answers():
