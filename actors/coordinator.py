@@ -80,7 +80,7 @@ class LeaseWatch:
         try:
             lost = await drop_taken_over()
         except StoreError as error:
-            _log.debug("the owners of its runs are not known yet: %s", error)
+            _log.debug("cannot read the owners of the runs yet: %s", error)
             return
         self._lapses_seen = lapses
         if lost:

@@ -204,9 +204,7 @@ class LoadedPipelines:
             raise FingerprintMismatch(f"its pipeline {path!r} cannot be loaded here: {type(error).__name__}: {error}") from error
         if hosted.fingerprint != fingerprint:
             changed = changed_between(admitted, hosted.plan)
-            raise FingerprintMismatch(
-                f"{path!r} is another pipeline now than when the run was admitted: {changed}; restore it, or fork the run"
-            )
+            raise FingerprintMismatch(f"{path!r} has changed since the run was admitted: {changed}; restore it, or fork the run")
         return self._add(hosted)
 
     def _add(self, hosted: LoadedPipeline) -> LoadedPipeline:

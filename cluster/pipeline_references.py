@@ -70,7 +70,7 @@ async def reference_of_run(store: RunStore, cipher: Cipher, run_id: str, others:
     found = _loaded(data)
     if found.fingerprint != admitted.fingerprint and (await logs.meta(run_id)).status != "finished":  # else its log answers
         raise FingerprintMismatch(
-            f"run {run_id}: {found.path!r} is another pipeline now than when the run was admitted: "
+            f"run {run_id}: {found.path!r} has changed since the run was admitted: "
             f"{changed_between(admitted, found.compiled.plan)}; restore it, or fork the run",
             run_id=run_id,
         )

@@ -443,7 +443,7 @@ class ClusterBreakers:
                 while self.local.has_unreported:
                     await self._send_report(self.local.take_report(self._clock()))
         except TimeoutError:
-            _log.warning("the breaker actor did not answer; it misses the last outcomes of this shard")
+            _log.warning("the breaker actor did not answer; it misses the last outcomes of this coordinator")
 
     def _wake(self) -> None:
         self._report_wanted.set()
@@ -510,7 +510,7 @@ class ClusterBreakers:
                 reply: bytes = await self._peer.call(method, data)
         except (AgentRaftError, TimeoutError) as lost:
             if self._is_reachable:
-                _log.warning("the breaker actor cannot be reached (%s); this shard opens scopes by its own failures alone", lost)
+                _log.warning("the breaker actor cannot be reached (%s); this coordinator counts only its own failures", lost)
             self._is_reachable = False
             return None
         self._is_reachable = True

@@ -53,7 +53,7 @@ def current_step() -> StepContext:
     """
     step = _step.get()
     if step is None:
-        raise LookupError("no agent of a step runs here")
+        raise LookupError("this call must come from an agent that runs as a step")
     return step
 
 

@@ -119,7 +119,7 @@ def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
     """What the script's `reply` says about an admission. Raises StoreError."""
     meta = meta_of(run_id, reply, url)
     if meta is None:
-        raise StoreError(f"the store at {url} neither made run {run_id!r} nor has it; read its log", run_id=run_id)
+        raise StoreError(f"the store at {url} did not create run {run_id!r} and does not have it; read its log", run_id=run_id)
     return Admission(reply[0] == 1, meta)
 
 

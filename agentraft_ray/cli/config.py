@@ -36,7 +36,7 @@ def init(directory: Path, printer: Printer) -> None:
     files = {file: directory / _NAMES.get(file.name, file.name) for file in sorted(_TEMPLATE.iterdir()) if file.is_file()}
     there = [str(target) for target in files.values() if target.exists()]
     if there:
-        raise click.UsageError(f"{there[0]} is there already; choose another directory")
+        raise click.UsageError(f"{there[0]} already exists; choose another directory")
     directory.mkdir(parents=True, exist_ok=True)
     for source, target in files.items():
         target.write_text(source.read_text())

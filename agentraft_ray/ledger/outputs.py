@@ -218,7 +218,7 @@ async def output_at(logs: RunLogs, state: RunState, position: int, part: tuple[i
         case OutputProposed():
             return await _output_view(logs, state, record.step, record.output, "proposed", record.certificate, position, part)
         case _:
-            raise AgentRaftError(f"run {state.run_id}: record {position} is about no output", run_id=state.run_id)
+            raise AgentRaftError(f"run {state.run_id}: record {position} has no output", run_id=state.run_id)
 
 
 async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:

@@ -176,7 +176,7 @@ class Watch:
                 is_lost = False
             except StoreError as error:
                 if not is_lost:
-                    _log.warning("the logs of %d runs cannot be watched: %s; trying on", len(self._waiting), error)
+                    _log.warning("the logs of %d runs cannot be watched: %s; trying again", len(self._waiting), error)
                 is_lost = True
             await asyncio.sleep(_GATHER_S)  # what moves together is looked at together
             with contextlib.suppress(TimeoutError):

@@ -247,5 +247,5 @@ def _place_of(after: str | None) -> tuple[RunPart, RunPlace | None]:
         return "unfinished", None
     match = _CURSOR.fullmatch(after)
     if match is None:
-        raise InvalidConfig(f"{after!r:.200} is no place in the list of runs; pass `next` of a page as it came")
+        raise InvalidConfig(f"{after!r:.200} is not a valid cursor; pass `next` of a page unchanged")
     return "unfinished" if match[1] == "u" else "finished", RunPlace(int(match[2]), match[3])

@@ -99,7 +99,7 @@ async def _leave(coordinator: _Coordinator, begun: asyncio.Future[_Handle], run_
         if await coordinator.has_ended(parent):
             await coordinator.cancel(run_id, by="its parent")
     except AgentRaftError as error:
-        _log.warning("run %s may go on without its parent: %s", run_id, error, extra={"run_id": run_id})
+        _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})
 
 
 def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
@@ -117,7 +117,7 @@ def child_id(parent: str, *parts: bytes) -> str:
     origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
     if depth > _DEPTH_MAX:
         raise AgentRaftError(
-            f"run {parent} is the child of {_DEPTH_MAX} others, and begins one more: does its pipeline run itself?", run_id=parent
+            f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its pipeline run itself?", run_id=parent
         )
     return f"{origin[:_ORIGIN_CHARS_MAX]}.{depth}.{digest_of_parts(parent.encode(), *parts).hex()[:16]}"
 

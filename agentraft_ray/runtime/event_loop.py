@@ -72,7 +72,7 @@ class EventLoopThread:
         if threading.current_thread() is self._thread:
             work.close()
             raise InvalidConfig(
-                "this call would wait in the thread that works for it, where async steps run and the hooks of run_sync are called; write "
+                "this call would block the event loop that it waits for, which runs async steps and the hooks of run_sync; write "
                 "`await asyncio.to_thread(...)` around it, or use `await coordinator.run(task)`"
             )
         ended = threading.Event()

@@ -317,7 +317,7 @@ def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: 
             return begun, shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
-        f"run {origin.run_id!r} cannot be forked there: {changed}, and what the fork would keep came about otherwise; "
+        f"run {origin.run_id!r} cannot be forked there: {changed}, and the steps that the fork would keep ran before that change; "
         "fork at a step before that, or change it back",
         run_id=origin.run_id,
         changed=changed,

@@ -336,7 +336,7 @@ class StepCalls:
             if stands.is_over:
                 return self._given(made, record, wanted)
             if stands.is_busy:
-                raise EffectUnclear(f"another step is at {made.name!r} right now; let it come first", call=made.name, kind="EffectUnclear")
+                raise EffectUnclear(f"another step is running {made.name!r}; run this step after it", call=made.name, kind="EffectUnclear")
             if not keyed:
                 return await self._settled_by_people(way, made, fn, args, stands.position)
         began, named = time.perf_counter(), dict[str, Any]()
@@ -597,7 +597,8 @@ def _digest_of(args: tuple[Any, ...], name: str) -> bytes:
     except OutputNotEncodable as error:
         place = str(error).replace("output", "args", 1)
         raise OutputNotEncodable(
-            f"call {name!r}: {place}. Pass what it is known by, and let a function with name= have the rest", field=error.field
+            f"call {name!r}: {place}. Pass only arguments that identify the call; bind the rest in a function, with name=",
+            field=error.field,
         ) from None
 
 

@@ -91,7 +91,7 @@ def place_of(run_id: str, event_id: str | None) -> tuple[int, int]:
     run, _, place = event_id.partition(":")
     position, _, n = place.partition(":")
     if run != run_id or not _is_number(position) or not _is_number(n):
-        raise InvalidConfig(f"{event_id!r} is no id of an event of run {run_id!r}; pass Event.id as it came")
+        raise InvalidConfig(f"{event_id!r} is no id of an event of run {run_id!r}; pass Event.id unchanged")
     return int(position), int(n)
 
 

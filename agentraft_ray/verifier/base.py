@@ -237,7 +237,7 @@ class settable(Generic[T_co]):  # noqa: N801 - used as `property` is
     def __get__(self, one: object, owner: type) -> T_co: ...
     def __get__(self, one: object | None, owner: type) -> Any:
         if one is None:  # a dataclass with a field of this name must not take it for the field's default
-            raise AttributeError(f"{owner.__name__} has it in its instances only")
+            raise AttributeError(f"{owner.__name__} has this attribute only on instances")
         return self._read(one)
 
 

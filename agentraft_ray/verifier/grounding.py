@@ -139,7 +139,7 @@ class GroundingVerifier(Verifier):
         for place, path in self._slots.items():
             found.extend(await self._wrong_slot(place, path, output, request))
         if not found:
-            return VerificationResult.ok(reasoning="all it states stands in its sources", verifier=self.name)
+            return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
         if all(one.kind == "name" for one in found):
             named = ", ".join(dict.fromkeys(one.what[:_EXCERPT_CHARS_MAX] for one in found[:_EVIDENCE_MAX]))
             return VerificationResult.abstain(

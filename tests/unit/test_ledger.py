@@ -94,7 +94,7 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: I
     assert bad.error is not None
     assert bad.error.startswith("MaxRetriesExceeded")
     for place in ("", "u.1", "x.1.a", "u.-1.a", "u.1.a b"):
-        with pytest.raises(InvalidConfig, match="no place in the list"):
+        with pytest.raises(InvalidConfig, match="not a valid cursor"):
             await ledger.page(after=place)
     with pytest.raises(InvalidConfig, match="no status 'done'"):
         statuses_of(["done"])

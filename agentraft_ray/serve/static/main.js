@@ -52,7 +52,7 @@ async function signIn() {
         h("p", {}, "It is in the link that ", h("code", {}, "agentraft serve"), " printed when it started, or was made by ",
           h("code", {}, "agentraft serve --new-token NAME"), ". It stays in this tab."),
         field("Token", h("input", { type: "password", name: "token", autocomplete: "off", required: true, autofocus: true })),
-      ], { yes: "Go on" });
+      ], { yes: "Continue" });
       session.token = values?.token.trim() ?? "";
     }
   }

@@ -456,7 +456,7 @@ def _counts(value: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, int]]
     found = {str(ErrorType(label)): dict(counts) for label, counts in value.items()}
     for counts in found.values():
         if set(counts) - _KINDS or not all(type(count) is int and count >= 0 for count in counts.values()):
-            raise ValueError("it counts what no verifier says")
+            raise ValueError("it has an unknown kind of verdict, or an invalid count")
     return found
 
 
