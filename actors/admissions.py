@@ -89,7 +89,7 @@ class Admissions:
                     await pending_runs.has_left.wait()
 
     async def _admit(self, client: str, tasks: Sequence[tuple[int, RunSubmission, LoadedPipeline]]) -> dict[int, SubmissionAccepted]:
-        """Have the store decide about every task: it is new, it is the one that has the id already, or another one has it."""
+        """Admit each task in the store: it is new, it already exists under its id, or another task has that id."""
         pending_runs = self._pending_runs
         made = [
             PendingAdmission(self._logs, one.run_id, one.task, _plan(one, hosted), pending_runs.owner, one.trace)  # type: ignore[arg-type]

@@ -2,7 +2,7 @@
 the store actor.
 
 Coordinators write to logs themselves, so a run does not wait for this actor. It has no state: the store gives every guarantee
-(`checkpoint/`), and after a crash its callers send the same bytes again. Errors of ours cross its boundary as values.
+(`checkpoint/`), and after a crash its callers send the same bytes again. It returns our errors as values.
 """
 
 from __future__ import annotations
@@ -199,7 +199,7 @@ def refusal_of(error: AgentRaftError) -> ErrorValue:
 
 
 def error_from(refusal: ErrorValue) -> AgentRaftError:
-    """The error that a refusal stands for; an unknown class, from another version, becomes a StoreError."""
+    """The error for a refusal; an unknown class, from another version, becomes a StoreError."""
     return _KINDS.get(refusal.kind, StoreError)(refusal.message, **refusal.fields)
 
 

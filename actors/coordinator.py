@@ -272,7 +272,7 @@ class CoordinatorActor(ControlledActor):
         return encode(None if live is None else await live.outputs.fetch_call(position))
 
     async def resume(self, run_ids: list[str], definition: bytes = b"") -> bool:
-        """Begin a new life of runs that wait here, or pick them up. `definition` = identity of the pipeline that they resume with, b"" for
+        """Begin a new epoch of runs that wait here, or recover them. `definition` = identity of the pipeline to resume with, b"" for
         their own; False: register it first."""
         await self._ready()
         hosted = self.pipelines.use(definition)
@@ -372,7 +372,7 @@ class CoordinatorActor(ControlledActor):
                 await asyncio.sleep(self.timings.others_poll_s)
 
     async def _disown(self, index: int) -> None:
-        """Have workers and verifiers end what a coordinator that is gone had asked them, as far as they can be reached at once."""
+        """Cancel the requests of a dead coordinator on the workers and verifiers that can be reached at once."""
         stem = _client_stem(self.settings, index)
 
         async def ask(name: str) -> None:

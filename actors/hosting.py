@@ -117,7 +117,7 @@ class LongPollActor(ControlledActor):
         self.at_work()
         self._server.disown(stem, heir)
 
-    # --- the exchange --------------------------------------------------------------------------------------------------------
+    # --- long polling --------------------------------------------------------------------------------------------------------
 
     async def _poll(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
         """Take requests in, and return the replies that are ready, once there are any. Those of an old message are handed back."""
@@ -259,7 +259,7 @@ class LongPollActor(ControlledActor):
         return await self._read(read)
 
     async def _read(self, read: Callable[[], T]) -> T:
-        """Have a thread read from the store. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
+        """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
         try:
             async with asyncio.timeout(READ_S_MAX):
                 return await asyncio.to_thread(read)

@@ -91,7 +91,7 @@ class Observer:
 
 
 def _flush_providers() -> None:
-    """Have OpenTelemetry's providers of this process export what they hold. Blocks until the exporters return."""
+    """Flush OpenTelemetry's providers in this process. Blocks until the exporters return."""
     for module, getter in _PROVIDERS.items():
         api = sys.modules.get(module)  # who has not imported it has no provider
         flush = None if api is None else getattr(getattr(api, getter)(), "force_flush", None)  # a proxy has none
@@ -104,7 +104,7 @@ def _flush_providers() -> None:
 
 
 def _log_as_json(actor: str) -> None:
-    """Have all lines of this process written as JSON, to where its lines went before."""
+    """Write all log lines of this process as JSON, to the same destination."""
     root = logging.getLogger()
     handlers = root.handlers or [logging.StreamHandler(sys.stderr)]
     for handler in handlers:

@@ -69,7 +69,7 @@ class PendingRun:
 
 
 class PendingRuns:
-    """Recovers runs for a coordinator. `owner` is the coordinator's id for this life; `runs_max` bounds what it holds."""
+    """Recovers runs for a coordinator. `owner` is the coordinator's id for this incarnation; `runs_max` bounds what it holds."""
 
     def __init__(
         self,
@@ -176,7 +176,7 @@ class PendingRuns:
         return isinstance(record, RunParked) and needs_operator(record.waits)
 
     def restart(self, run_id: str, hosted: LoadedPipeline | None = None) -> None:
-        """Begin a new life of a run that this coordinator has: what it waits for may have come. `hosted`: the pipeline to resume with
+        """Begin a new epoch of a run that this coordinator has: what it waits for may have come. `hosted`: the pipeline to resume with
         instead."""
         live = self.scheduler.runs.get(run_id)
         if live is not None:

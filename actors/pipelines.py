@@ -63,7 +63,7 @@ class LiveRun(ActiveRun):
 async def load_at_workers(
     hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
 ) -> Loaded:
-    """Have one worker of each of the program's groups load it; its identity, or what is wrong. Raises StoreUnavailable."""
+    """Load the pipeline on one worker of each of its groups; its identity, or what is wrong. Raises StoreUnavailable."""
     for group in sorted(set(hosted.groups)):
         loaded = await _load_at_one(group, hosted, workers_of, peer, timings)
         if loaded.error:
@@ -95,7 +95,7 @@ async def _load_at_one(
 
 
 async def _first_answer(hosted: LoadedPipeline, workers: Sequence[Peer], stall_s: float) -> tuple[str, Loaded]:
-    """Who was the first to load a program, and what came of it. The next worker is asked as well when the last one has said nothing for
+    """Who was the first to load a pipeline, and what came of it. The next worker is asked as well when the last one has said nothing for
     `stall_s`: a step may block it. Raises PeerLost where all are gone."""
     asked: dict[asyncio.Task[bytes], str] = {}
     left = list(workers)
@@ -142,7 +142,7 @@ PIPELINES_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
 
 
 class LoadedPipelines:
-    """Identity -> program. A pipeline that travels by path is also stored, so that another process or cluster can resume its runs.
+    """Identity -> compiled pipeline. A pipeline that travels by path is also stored, so that another process or cluster can resume its runs.
 
     A pipeline is kept while a run uses it, and while it is among the most recently used ones, within the limits above.
     """

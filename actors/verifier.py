@@ -41,7 +41,7 @@ _SOURCE = "vllm"
 
 
 class ClusterEngines:
-    """See `verifier.vllm.settings.Engines`. Belongs to one event loop. `client` names this life of its process; each model has `count`
+    """See `verifier.vllm.settings.Engines`. Belongs to one event loop. `client` = the incarnation of its process; each model has `count`
     engine actors, which share its requests. A request whose engine is lost is sent again: scoring has no effects."""
 
     def __init__(self, client: str, deployment: str, count: int, peer: Callable[[str], Peer], timings: Timings | None = None) -> None:

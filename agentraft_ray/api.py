@@ -107,15 +107,15 @@ def wrap(
         budget: limits of one run over all its attempts, crashes and resumes.
         require_model: refuse (InvalidConfig) to judge HIGH steps by rules alone, instead of warning once.
         require_calibration: refuse to judge HIGH steps by models without a calibration like this: InvalidConfig here, and no verdict
-            (the run waits) where one becomes too old while runs go on.
+            (the run waits) where one becomes too old during a run.
         max_rollback_depth: how many steps back a verdict may send the run; 0 = never.
-        back_when_exhausted: let a step out of retries go back to the step before it, if that falls when it is judged again.
-        speculate_max: how many steps may run ahead of a commit, one after the other on one worker, where they say ``pure=True``
+        back_when_exhausted: let a step out of retries go back to the step before it, if that is rejected when it is judged again.
+        speculate_max: how many steps with ``pure=True`` may run speculatively, one after the other on one worker
             (default 0: none). They are judged, committed and counted like all others, many in one append.
         keep_rejected: keep rejected outputs beside the log, as long as the run itself, so that a verifier can learn from them
             (``agentraft verifier logs``). Without it the log has their digest alone.
         undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
-            reject: "ask" a person (default), or "fail" at once; approving it later makes the run go on.
+            reject: "ask" a person (default), or "fail" at once; approving it later resumes the run.
         encryption_key: 32 bytes (or base64); records and blobs are then encrypted with AES-GCM.
         limits: every bound that can be changed; without them and `config`, AGENTRAFT_RETENTION_S says for how many seconds finished
             runs stay in the store (7 days).

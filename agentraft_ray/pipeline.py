@@ -114,7 +114,7 @@ class StepContext:
         books with `spend` is booked once.
 
         Raises:
-            CallFailed: `fn` raised (its cause), took too long, or returned what cannot be kept. When the step goes on after that and makes
+            CallFailed: `fn` raised (its cause), took too long, or returned what cannot be kept. When the step continues after that and makes
                 another call, it is recorded, too; else the next attempt makes the call again.
             CallRejected: the verifier does not pass the result; `hint` says what to do better.
             TypeError: the call has no name, or an argument has no stable identity.
@@ -135,7 +135,7 @@ class StepContext:
         if they say that it happened, the result is None.
 
         Raises:
-            CallFailed: `fn` raised; later attempts are told the same, unless it is `keyed` or its service was not even reached. Also for
+            CallFailed: `fn` raised; later attempts get the same error, unless it is `keyed` or its service was not even reached. Also for
                 the name of an effect that happened with other arguments.
             EffectUnclear: another step of the run is doing it right now.
             InvalidPipeline: the step votes or is `pure`.

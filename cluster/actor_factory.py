@@ -73,7 +73,7 @@ class RayActorFactory:
         await self._call(name, "drain")
 
     async def flush(self, name: str) -> None:
-        """Have an actor export its spans and metrics before it ends."""
+        """Export the spans and metrics of an actor before it ends."""
         await self._call(name, "flush")
 
     async def kill(self, name: str, restart: bool) -> None:

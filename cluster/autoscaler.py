@@ -191,7 +191,7 @@ class Groups:
         return +waiting
 
     async def _tell(self) -> None:
-        """Have the coordinators know the workers that there are, unless they do."""
+        """Send the current workers to the coordinators, if they have changed."""
         workers = self.workers
         if workers != self._published and await self._operations.tell(workers):
             self._published = workers

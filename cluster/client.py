@@ -75,7 +75,7 @@ class ClusterClient:
         until_waiting: bool = False,
         budget: Budget | None = None,
     ) -> Subscriber:
-        """A follower that has not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
+        """A subscription that has not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)
@@ -109,7 +109,7 @@ class ClusterClient:
         return await subscriber.result(self._client_for(subscriber.run_id))
 
     async def go_on(self, compiled: CompiledPipeline, run_id: str, sink: EventSink | None) -> RunResult:
-        """A new life of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
+        """A new epoch of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
             loaded = await client.register(compiled.identity, compiled.definition)
@@ -118,7 +118,7 @@ class ClusterClient:
         return await self.end(await self.begin(compiled, run_id, None, sink, until_waiting=True))
 
     async def look(self, run_id: str) -> None:
-        """Have commands that were put into a run's inbox taken now."""
+        """Ask the run's coordinator to read its inbox now."""
         await self._client_for(run_id).call("look", [run_id])
 
     def failed(self, compiled: CompiledPipeline, run_id: str, error: AgentRaftError) -> RunResult:

@@ -116,7 +116,7 @@ class CoordinatorClient:
     # --- what a cluster does ---------------------------------------------------------------------------------------------------
 
     def follow(self, subscription: Subscription) -> None:
-        """Submit a task and follow its run, or follow one that exists. Fails at once where the link is closed."""
+        """Submit a task and follow its run, or follow one that exists. Fails at once if the client is closed."""
         if self._is_closed:
             self._fail(subscription, StoreUnavailable(CLOSED))
             return
@@ -143,7 +143,7 @@ class CoordinatorClient:
         return await self._with_retries(lambda: self._peer.call(method, *args))
 
     async def register(self, identity: bytes, definition: bytes) -> Loaded:
-        """Have the coordinator and its workers load a definition, and mean the same by it."""
+        """Load a definition on the coordinator and its workers, and check that they agree on it."""
         loaded: Loaded = decode(await self.call("register", definition), Loaded)
         if loaded.error:
             return loaded
@@ -206,7 +206,7 @@ class CoordinatorClient:
         submitted: SubmissionReplies = decode(await self.call("submit", self._client, data), SubmissionReplies)
         again: list[Subscription] = []
         for one, accepted in zip(batch, submitted.answers, strict=True):
-            if accepted.error == UNKNOWN_DEFINITION:  # never registered, or in an earlier life of the coordinator
+            if accepted.error == UNKNOWN_DEFINITION:  # never registered, or before the coordinator restarted
                 self._registered.discard(one.submission.definition)
                 one.is_unknown = True
                 again.append(one)
@@ -457,7 +457,7 @@ class Subscriber:
     async def _catch_up(self, index: int) -> None:
         """Send the events in the log before `index` that were not sent yet.
 
-        A new follower of an existing run gets the events of its current epoch, as in one process: from its last claim on.
+        A new subscriber of an existing run gets the events of its current epoch, as in one process: from its last claim on.
         """
         missed: list[Announce] = []
         begins, claim, resumed_from, started_at = self._last == _NOTHING, 0, "", 0.0
@@ -469,7 +469,7 @@ class Subscriber:
                 if type(record) is OwnerClaimed and state.index > _FIRST_CLAIM and state.admitted_at < self._began_at:
                     claim, resumed_from, started_at = state.index - 1, resumed(state), state.admitted_at
                 elif type(record) is RunFinished:
-                    claim = 0  # followers of a finished run get all of its events
+                    claim = 0  # subscribers of a finished run get all of its events
                 missed += announcements_of(state, record)
         except AgentRaftError as error:
             about = {"run_id": self.run_id}

@@ -57,7 +57,7 @@ _DESCRIBE_S = 60.0
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
-    """Have a Ray to work with; whether it was joined or started here, so that leaving it is up to us. Raises InvalidConfig."""
+    """Make sure that Ray is connected; returns whether it was joined or started here, so that leaving it is up to us. Raises InvalidConfig."""
     wanted = _wanted(address)
     if ray.is_initialized():
         return False

@@ -150,7 +150,7 @@ class ClusterSettings(LayeredSettings):
     isolated_keys: tuple[str, ...] = Field(
         (), description='environment variables with secrets that steps with isolate="process" get; all others are hidden from them'
     )
-    lease_ttl_s: float = Field(10.0, gt=0, description="after so long without a sign of life another coordinator takes over")
+    lease_ttl_s: float = Field(10.0, gt=0, description="after so long without a heartbeat another coordinator takes over")
     start_s: float = Field(120.0, gt=0, description="how long actors may take to be placed and to answer for the first time")
     hung_s: float = Field(30.0, gt=0, description="an actor that does not answer for so long is restarted")
     worker_hung_s: float = Field(300.0, gt=0, description="the same for workers and verifiers, whose loops a step may block for a while")

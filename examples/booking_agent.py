@@ -67,7 +67,7 @@ def names_the_price(request: VerifyInput) -> VerificationResult:
 
 
 async def trip(answer: str | None) -> tuple[RunResult, Hotel]:
-    """The run, in which somebody says yes or no."""
+    """The run, in which a person says yes or no."""
     hotel = Hotel()
     async with ModelServer(model) as server, AsyncOpenAI(base_url=server.base_url("openai"), api_key="none") as client:
         pipeline = Pipeline([Step("book", booker(client, hotel))], name="booking")

@@ -26,7 +26,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
 _CALL_S = 30.0
-_one_at_a_time = threading.Lock()  # in each worker. What a process was asking when it died is asked again, whoever records the answers
+_one_at_a_time = threading.Lock()  # in each worker. What a process was asking when it died is asked again, wherever answers are recorded
 
 
 def ask(model_url: str, question: str) -> str:

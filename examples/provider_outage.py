@@ -1,4 +1,4 @@
-"""Runs whose provider is away for a while: they wait, go on by themselves, and pay once each.
+"""Runs whose provider is away for a while: they wait, continue by themselves, and pay once each.
 
     python -m examples.provider_outage                          # 30 runs in this process, 30 seconds without a provider
     python -m examples.provider_outage --away 5 --cluster

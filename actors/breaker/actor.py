@@ -38,7 +38,7 @@ __all__ = ["BreakerActor", "standings_in"]
 class PolicyBreakers:
     """All scopes of one policy. `version` increases with every change of a scope; `changes_since` returns the changes after a version.
 
-    Versions mean something only within one life of the actor, so they are not in the snapshot.
+    Versions mean something only within one incarnation of the actor, so they are not in the snapshot.
     """
 
     def __init__(self, policy: BreakerPolicy, clients_max: int, after_generation: int) -> None:
@@ -270,7 +270,7 @@ class BreakerActor(ControlledActor):
     # --- the memory in the store -------------------------------------------------------------------------------------------
 
     async def _restore(self) -> None:
-        """Read back what an earlier life wrote, once. As long as that fails nothing is written: it must not be lost."""
+        """Read back what an earlier incarnation wrote, once. As long as that fails nothing is written: it must not be lost."""
         if self._restored or time.monotonic() < self._try_store_at:
             return
         async with self._lock:
@@ -280,7 +280,7 @@ class BreakerActor(ControlledActor):
                 async with asyncio.timeout(self._settings.store_wait_s):
                     data = await self._opened().document(self._settings.document)
             except (AgentRaftError, OSError, TimeoutError) as failure:
-                # Generations of an earlier life are never met again: they are far below the time in milliseconds.
+                # Generations of an earlier incarnation are never met again: they are far below the time in milliseconds.
                 self._after_generation = max(self._after_generation, int(self._clock() * 1000))
                 self._store_failed("read", failure)
                 return

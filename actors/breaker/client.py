@@ -385,7 +385,7 @@ _FLUSH_S = 2.0
 class ClusterBreakers:
     """The cluster's breakers of one policy, for one coordinator. `acquire` and `settle` never wait; `answer` gets what comes later.
 
-    `start` it in the coordinator's loop and `close` it at the end. `client` names this life of the coordinator. While the actor is out of
+    `start` it in the coordinator's loop and `close` it at the end. `client` = the coordinator's incarnation. While the actor is out of
     reach scopes open by what was seen here, and none closes. With `listens`, changes arrive at once, else with the next report.
 
     `answer` may get an event for a run that has ended: settle its unused permit as "released", or the scope waits until it expires.
@@ -410,7 +410,7 @@ class ClusterBreakers:
         self._question_wanted = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._is_reachable = True
-        self.has_heard = asyncio.Event()  # from the actor, in this life
+        self.has_heard = asyncio.Event()  # from the actor, in this incarnation
         self.local = CoordinatorBreakers(policy, client, self._wake, timings)
         self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.local.acquire
 

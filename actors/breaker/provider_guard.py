@@ -32,7 +32,7 @@ class _Leave(NamedTuple):
 class ClusterGuard:
     """Permits are issued here while a scope is closed; the breaker actor decides when it opens, and who probes it.
 
-    `client` names this life of the process. Belongs to one event loop.
+    `client` names this incarnation of the process. Belongs to one event loop.
     """
 
     def __init__(self, peer: Peer, client: str, *, timings: BreakerTimings | None = None, clock: Callable[[], float] = time.time) -> None:

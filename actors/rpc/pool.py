@@ -220,7 +220,7 @@ class PoolPeer:
         self._is_watching = False
         self._cancelled: set[int] = set()
         self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
-        self._generation = 0  # counts the times that the peer was lost; replies and failures of an earlier life mean nothing
+        self._generation = 0  # counts the times that the peer was lost; replies and failures of an earlier one are ignored
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:
@@ -253,7 +253,7 @@ class PoolPeer:
         self._start(requests)
 
     def cancel(self, ticket: int) -> None:
-        """Have a request that is open there stopped."""
+        """Cancel a request that is open at the peer."""
         self._cancelled.add(ticket)
         self._spawn(self._cancel([ticket]))
 
@@ -410,7 +410,7 @@ class PoolPeer:
         self.pool.wake()
 
     async def _load(self, definition: bytes, requests: list[AnyRequest]) -> None:
-        """Have the peer load a definition, then send again what it could not do without it."""
+        """Load a definition on the peer, then send again what it could not do without it."""
         generation, data = self._generation, self.pool.definitions(definition)
         try:
             loaded = Loaded(b"", "InvalidConfig", "its definition is no longer known here") if data is None else None

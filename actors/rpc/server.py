@@ -1,6 +1,6 @@
 """The server side of long polling: the requests of each client, and replies that leave as soon as there are any.
 
-One exchange of a client waits at a time; it takes every reply that is ready. What the requests ask for is the host's business.
+One poll of a client waits at a time; it takes every reply that is ready. What the requests ask for is the host's business.
 Everything here belongs to one event loop.
 """
 
@@ -67,7 +67,7 @@ class ClientQueue(Generic[R]):
             waiting.set_result(None)
 
     def release(self) -> None:
-        """Let the exchange that waits return at once."""
+        """Let the waiting poll return at once."""
         if self._waiting is not None and not self._waiting.done():
             self._waiting.set_result(None)
 
@@ -131,7 +131,7 @@ class LongPollServer(Generic[R]):
         return chain.from_iterable(client_queue.open.values() for client_queue in self._queues.values())
 
     def of(self, client: str) -> ClientQueue[R]:
-        """The outbox of a client that polls now. An exchange of it that waits already returns with what there is."""
+        """The reply queue of a client that polls now. An earlier poll that still waits returns with what there is."""
         client_queue = self._queues.get(client)
         if client_queue is None:
             client_queue = self._queues[client] = ClientQueue(client)
@@ -141,7 +141,7 @@ class LongPollServer(Generic[R]):
         return client_queue
 
     def known(self, client: str) -> ClientQueue[R] | None:
-        """The outbox of a client, None if it is unknown or was forgotten."""
+        """The reply queue of a client, None if it is unknown or was forgotten."""
         return self._queues.get(client)
 
     def disown(self, stem: str, heir: str) -> None:

@@ -1,4 +1,4 @@
-"""What every adapter of an agent framework needs: what its agent is told, where its calls go, what they cost, which release it is for."""
+"""What every adapter of an agent framework needs: the agent's prompt, where its calls go, what they cost, which release it is for."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def prompt_of(ctx: StepContext) -> str:
 
 
 def correction(ctx: StepContext) -> str | None:
-    """What an agent is told about an attempt before that was rejected; the rejected text itself stays out."""
+    """What an agent reads about its rejected attempt; the rejected text itself stays out."""
     return f"An earlier answer was rejected. Do better this time: {ctx.hint}" if ctx.hint else None
 
 
@@ -142,7 +142,7 @@ class ToolFailed(Exception):
 
 
 def tool_recorded_here(name: str, arguments: Any, use: Callable[[], Any]) -> Any:
-    """What a tool returns, for frameworks that block their thread and go on after an error. Raises ToolFailed."""
+    """What a tool returns, for frameworks that block their thread and continue after an error. Raises ToolFailed."""
 
     def work() -> list[Any]:
         try:

@@ -66,7 +66,7 @@ async def _confirmed(ctx: StepContext, call: types.FunctionCall) -> types.Functi
 
 
 def _record(agent: BaseAgent) -> None:
-    """Have a copied agent, and those below it, use models and tools through the step."""
+    """Make a copied agent, and those below it, use models and tools through the step."""
     if isinstance(agent, LlmAgent):
         if agent.model:
             agent.model = _recorded_model(agent.canonical_model)

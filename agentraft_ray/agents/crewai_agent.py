@@ -82,7 +82,7 @@ class _People(SyncHumanInputProvider):  # type: ignore[misc]
 
 
 def _record(owner: Any) -> None:
-    """Have a crew, its agents and its tasks use models and tools through the step. CrewAI retries nothing."""
+    """Make a crew, its agents and its tasks use models and tools through the step. CrewAI retries nothing."""
     has = vars(owner)
     for name, value in has.items():
         if isinstance(value, BaseLLM):

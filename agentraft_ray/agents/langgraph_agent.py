@@ -63,7 +63,7 @@ def langgraph(
 
     async def run(ctx: StepContext) -> Any:
         config: Any = {"configurable": {"thread_id": ctx.attempt_key}, "recursion_limit": steps_max, "callbacks": [_Bill()]}
-        conversation = runs.copy({"checkpointer": InMemorySaver(serde=records.serde)})  # an interrupted graph goes on from there
+        conversation = runs.copy({"checkpointer": InMemorySaver(serde=records.serde)})  # an interrupted graph resumes from there
         asked: Any = _begin(prompt(ctx), messages, correction(ctx))
         outside = var_child_runnable_config.set(None)  # or a graph around this run would take its interrupts
         try:

@@ -47,7 +47,7 @@ def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = 
                         answers.create_task(_answer(ctx, handler, event))
             return _output(await handler, returns)
         finally:
-            await handler.cancel_run()  # or it would go on without us
+            await handler.cancel_run()  # or it would keep running
 
     returns = getattr(workflow, "output_cls", None) or (workflow.stop_event_class if workflow.stop_event_class is not StopEvent else Any)
     return step_function(run, f"the workflow {type(workflow).__name__}", returns)

@@ -44,7 +44,7 @@ def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of, *
 
 
 def _record(agent: MultiStepAgent) -> None:
-    """Have an agent, and those that it leads, use its model and its tools through the step."""
+    """Make an agent, and those that it leads, use its model and its tools through the step."""
     agent.model = _recorded_model(agent.model)
     agent.tools = {name: tool if name == "final_answer" else _recorded_tool(tool) for name, tool in agent.tools.items()}
     for managed in agent.managed_agents.values():

@@ -320,7 +320,7 @@ class ScopedBreakers:
         self._scopes = {name: _scope_from_plain(plain) for name, plain in data["scopes"].items()}
 
     def recall(self, data: dict[str, Any]) -> None:
-        """Add what a `snapshot` of an earlier life knows, found only now. Scopes that have opened in this life stay as they are."""
+        """Add what a `snapshot` from before a restart knows, found only now. Scopes that have opened since the restart are kept."""
         earlier = ScopedBreakers(self.policy)
         earlier.restore(data)
         for name, found in earlier._scopes.items():

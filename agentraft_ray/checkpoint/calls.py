@@ -136,7 +136,7 @@ class ServerCalls:
         return await self.read(run, keys[0], lease=lease)
 
     async def load_scripts(self) -> None:
-        """Have the server know the scripts of the writer. Raises StoreError where the user may not do that, because no write would go."""
+        """Load the writer's scripts on the server. Raises StoreError where the user may not do that, because no write would go."""
 
         async def load(client: Any) -> None:
             for script in (TRANSITION, INDEX):

@@ -198,7 +198,7 @@ class GroupCommit:
         return self._held > 0 and self._held + more > self._limits.queued_appends_max
 
     def note(self, move: str, run_id: str) -> None:
-        """Have the index of runs corrected soon; idempotent, and a crash before it is made good by the next sweep."""
+        """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
         self._moves += (move, run_id)
         self._wake()
 
@@ -335,7 +335,7 @@ class GroupCommit:
                 await self._move(moves)
 
     async def _move(self, moves: Sequence[str]) -> Repair:
-        """Have the index corrected; what was done about an error. It is only a list of hints that the sweep of `open_runs` puts right."""
+        """Repair the index; what was done about an error. It is only a list of hints that the sweep of `open_runs` puts right."""
         try:
             await self._index(moves)
         except (RedisError, OSError, AgentRaftError) as error:

@@ -298,7 +298,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """What the writers of this store have sent so far."""
         return self._calls.tally
 
-    # --- life ----------------------------------------------------------------------------------------------------------------
+    # --- lifecycle -----------------------------------------------------------------------------------------------------------
 
     async def open(self) -> None:
         """See `RunStore.open`. Raises ForeignKey, and StoreError where the user lacks a permission."""

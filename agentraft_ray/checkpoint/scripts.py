@@ -102,7 +102,7 @@ return 1
 # ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (as arguments of their own they cost Valkey
 # more than all the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in another slot.
 # An item = its `Op` in one byte, then its fields (see `frame`). A list = its length, then its elements; blobs = a list of name, data ...
-#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease lives (0/1); token, expected token, index (four bytes),
+#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token, expected token, index (four bytes),
 #          append id, head, new head, number of records (four bytes), records; if wide: outcome, blobs, needed blobs, taken commands
 #   ADMIT  admission, records, head, nonce, owner token, append id, blobs
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id

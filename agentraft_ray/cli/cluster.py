@@ -148,7 +148,7 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
 
 
 def find_here(place: ClusterSettings, name: str) -> None:
-    """Have this process join the Ray on which `cluster up` keeps a deployment up from here, unless RAY_ADDRESS names one. Before Ray is
+    """Point this process at the Ray that `cluster up` uses from here, unless RAY_ADDRESS names one. Call it before Ray is
     imported, because Ray reads only then whether a token is required; an address does not tell it."""
     known = _known(_file(place, name)) or {}
     if "address" in known and not os.environ.get("RAY_ADDRESS"):

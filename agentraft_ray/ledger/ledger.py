@@ -226,7 +226,7 @@ class Ledger:
             return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s)
 
     async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "") -> None:
-        """Have a run that failed or was cancelled wait to be driven again; see `Coordinator.retry`. It runs when it is resumed."""
+        """Reopen a failed or cancelled run; see `Coordinator.retry`. It runs when it is resumed."""
         await refuse_absent(self.logs, check_run_id(run_id))
         await reopen(self.logs, run_id, budget=budget, by=by)
 

@@ -12,7 +12,7 @@ Events go in, records and commands come out. The host appends the records to the
     verification  rules: from an output to a commit, a rejection, or a person who decides
     budget, outage, speculation   rules that these two use
     run, attempt  what the rules work on: the run with all that is under way, and one attempt at a step
-    history, announce             what is remembered of failed attempts; what observers are told
+    history, announce             what is remembered of failed attempts; the events for observers
 """
 
 from agentraft_ray.protocol.announce import announcements

@@ -1,4 +1,4 @@
-"""What observers are told about a record. A pure function of the record and the state after it, so that a stream can be replayed from
+"""The events of a record, for observers. A pure function of the record and the state after it, so that a stream can be replayed from
 any log position without a gap."""
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""The work in progress on a step: lost in a crash, and started again from the log by the next owner. Also the votes of its samples. Also
-how a vote of its samples stands."""
+"""The work in progress on a step: lost in a crash, and started again from the log by the next owner. Also the votes of its samples."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The input of a run's machine (events) and its output (commands, `Ready`). Values only.
 
-A reply names the call it answers; a call is (owner token, number), so that a reply to an earlier life of the run, to an attempt
+A reply names the call it answers; a call is (owner token, number), so that a reply to an earlier epoch of the run, to an attempt
 that was closed, or one delivered twice, matches nothing that is open.
 """
 
@@ -45,7 +45,7 @@ __all__ = [
 
 
 class Call(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Names one request of one life of a run."""
+    """Names one request of one epoch of a run."""
 
     token: OwnerToken
     number: int

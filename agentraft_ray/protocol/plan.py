@@ -71,7 +71,7 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     the steps of the block have of their own, "" for none; () where no step has one.
 
     `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its digest alone. `host_times_steps` = the host
-    ends a step at its time-out, counted from its real start. `speculate_max` = how many steps may run ahead of a commit. `undecided` = what
+    ends a step at its time-out, counted from its real start. `speculate_max` = how many steps may run speculatively. `undecided` = what
     becomes of an output that verifiers cannot settle: "ask" a person, or "fail" the run. `outage_s` = how long it waits by itself for an
     unavailable service.
     """

@@ -154,7 +154,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
 
 
 class OwnerClaimed(_Record, frozen=True, tag="claimed.1"):
-    """A coordinator took the run over; from here on only its token may append. `trace` = the span of this life, as in `RunAdmitted`."""
+    """A coordinator took the run over; from here on only its token may append. `trace` = the span of this epoch, as in `RunAdmitted`."""
 
     epoch: int
     owner: str

@@ -2,7 +2,7 @@
 
 `RunState.apply` is the only way to change it. The machine applies a record when it decides on it, everyone else when reading a log, so live
 state and fold are the same function. A record that cannot follow the ones before it is refused with LogCorrupted: for instance, a commit
-without a passing certificate for exactly that output cannot be folded, whoever wrote it.
+without a passing certificate for exactly that output cannot be folded, from any writer.
 
 Per step it keeps 41 bytes (status, position, output digest) and more only for steps that did not commit at once.
 """
@@ -156,7 +156,7 @@ class RunState:
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING  # (step, lineage) whose running was approved
         self.commands: Set[str] = _NOTHING
         self.children: dict[str, Cost] = {}  # runs whose result no step has got yet, and what they had cost when last seen
-        self.reservations: dict[tuple[int, int, int], Cost] = {}  # (step, attempt, sample) of this owner's life
+        self.reservations: dict[tuple[int, int, int], Cost] = {}  # (step, attempt, sample) of this epoch
         self.calls: dict[int, dict[bytes, int]] = {}  # step -> position of each inner call that it need not make again, by id
         self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
@@ -176,7 +176,7 @@ class RunState:
         self.waits_since = 0.0  # of a parked run: when it began to wait, over all tries since
         self.finished: RunFinished | None = None
         self.trace = ""
-        self.traced_epochs = ("", "")  # the trace contexts of the life before the present one, and of that
+        self.traced_epochs = ("", "")  # the trace contexts of the previous epoch and of the current one
 
     # --- questions ---------------------------------------------------------------------------------------------------------
 
@@ -630,7 +630,7 @@ class RunState:
             del self.reservations[key]
 
     def _settle(self, step: int, attempt: int, cost: Cost) -> None:
-        """Book what an attempt cost, less what its calls and its proposal booked, and give its reservations of this life back.
+        """Book what an attempt cost, less what its calls and its proposal booked, and give its reservations of this epoch back.
 
         Reservations of lost epochs stay charged.
         """

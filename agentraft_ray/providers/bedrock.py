@@ -62,7 +62,7 @@ class BoundedThreads:
         return await done
 
     def close(self) -> None:
-        """Have idle threads end now; busy ones end with their calls."""
+        """End idle threads now; busy ones end with their calls."""
         with self._lock:
             for _ in range(self.count):
                 self._work.put(None)

@@ -126,7 +126,7 @@ _process_guard: EndpointGuard | None = None
 
 
 def guard_process(guard: EndpointGuard) -> None:
-    """Have `guard` guard all rate limiters of this process that have no other guard; the first one stays."""
+    """Set `guard` for all rate limiters of this process that have no other guard; the first one stays."""
     global _process_guard  # noqa: PLW0603 - providers limit accounts, not event loops: all loops share it
     if _process_guard is None:
         _process_guard = guard

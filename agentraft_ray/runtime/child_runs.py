@@ -1,4 +1,4 @@
-"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a step that begins anew finds it again."""
+"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a restarted step finds it again."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class ChildRuns:
 
     async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str) -> RunResult:
         """The result of the run with this id, which is started, resumed, or tried again if it has failed before. `budget` = what it
-        may use from now on, if it is begun or tried again. When this is cancelled, it goes on, unless `parent` has ended."""
+        may use from now on, if it is begun or tried again. If this call is cancelled, the run continues, unless `parent` has ended."""
         known = self._coordinators.get(id(pipeline))
         if known is None:
             made = asyncio.get_running_loop().run_in_executor(None, self._wrap, pipeline)
@@ -93,7 +93,7 @@ async def _begin(coordinator: _Coordinator, task: Task, run_id: str, budget: Bud
 
 
 async def _leave(coordinator: _Coordinator, begun: asyncio.Future[_Handle], run_id: str, parent: str) -> None:
-    """Nobody waits for a run any more. It may have come to exist just when its parent ended, and that one told the others."""
+    """Cancel an abandoned child run. It may have been created just after its parent ended and cancelled the other children."""
     try:
         await begun
         if await coordinator.has_ended(parent):
@@ -111,7 +111,7 @@ def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
 
 
 def child_id(parent: str, *parts: bytes) -> str:
-    """The id of a run that a step of `parent` begins: it stands beside that in every list. Raises AgentRaftError where runs begin runs
+    """The id of a run that a step of `parent` begins: it sorts next to the parent in lists. Raises AgentRaftError where runs begin runs
     without end."""
     found = _CHILD.fullmatch(parent)
     origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)

@@ -124,7 +124,7 @@ def cancel_command(by: str) -> Command:
 
 
 async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
-    """Have runs cancelled whose parent is about to end. Whoever drives them finds that; for those that do not exist yet see `ChildRuns`.
+    """Cancel the runs whose parent is about to end, through their inboxes. For those that do not exist yet see `ChildRuns`.
 
     Raises StoreUnavailable or StoreFull: then the parent has to wait.
     """
@@ -200,7 +200,7 @@ _BY_CHARS_MAX = 200
 
 
 async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True) -> None:
-    """Have a failed or cancelled run wait to be driven again. Its committed steps stay; `anew`: those that failed get fresh retries.
+    """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay; `anew`: those that failed get fresh retries.
 
     What the run has spent counts on; a limit that `budget` gives replaces the run's, the others stay. Raises AgentRaftError for a run that
     succeeded, runs or waits, RunNotFound, RunExpired.

@@ -684,7 +684,7 @@ class LocalRuns:
         await refuse_unreadable(self.environment.logs, run_id, self.environment.compiled)
 
     async def _traced(self, run_id: str) -> RunTrace | None:
-        """The spans of the life that begins now, in the trace that the run was admitted with."""
+        """The spans of the epoch that begins now, in the trace that the run was admitted with."""
         if tracing() is None:  # else the log need not be asked
             return None
         root = (await self.environment.logs.admitted(run_id)).trace

@@ -93,7 +93,7 @@ class EventLoopThread:
         return await asyncio.wrap_future(self.start(work))
 
     def call(self, fn: Callable[[], object]) -> None:
-        """Have `fn` called here soon."""
+        """Schedule `fn` on this loop."""
         self._loop.call_soon_threadsafe(fn)
 
     def stop(self) -> None:

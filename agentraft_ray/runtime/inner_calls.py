@@ -1,7 +1,7 @@
 """What a running step calls through its context: each call is judged and recorded once, an effect happens once.
 
 A call is known by what is called and with what, never by its place in the program. Its result is in the log of the run before the step
-sees it. So a step that begins anew after a crash gets back what it had, and goes on from there.
+sees it. So a step that restarts after a crash gets its recorded results, and continues from there.
 """
 
 from __future__ import annotations
@@ -70,17 +70,17 @@ _MARKS_MAX = 16
 
 
 class AttemptOver(BaseException):
-    """Nobody waits for this attempt any more, so that its code must do nothing else. No `except Exception` stops this."""
+    """The attempt was abandoned, so its code must stop. No `except Exception` stops this."""
 
 
 class Recorder(Protocol):
     """The owner of a run, as the host of one of its steps reaches it. Used on the host's event loop."""
 
     async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallStands | None:
-        """Put calls into the log of the run; returns when they are there. None: nobody waits for the step any more."""
+        """Put calls into the log of the run; returns when they are there. None: the attempt was abandoned."""
 
     async def recorded(self, position: int) -> CallRecorded | None:
-        """The call that stands at a position of the log, with the bytes of its output. None: nobody waits for the step any more."""
+        """The call at a position of the log, with the bytes of its output. None: the attempt was abandoned."""
 
     async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None) -> RunResult:
         """The result of another run, which is begun unless it is there; see `ChildRuns`."""
@@ -101,8 +101,8 @@ class StepCalls:
 
     `recorded` = the calls that need not be made again: their ids and positions in the log. `bill` tells what the attempt has used since it
     was last asked. `suspend` has its host stop the attempt, which waits for people. `no_effects` = why the step may do nothing once, ""
-    where it may. `waits_in_thread`: the step has a thread, which only waits during a call. Without a `recorder` (a step that runs ahead of
-    the commits before it) calls are made, and nothing is recorded.
+    where it may. `waits_in_thread`: the step has a thread, which only waits during a call. Without a `recorder` (a speculative step)
+    calls are made, and nothing is recorded.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class StepCalls:
         self._turn = threading.Lock()  # a step may call from several threads
         self._counts: Counter[bytes] = Counter()
         self._failures: list[InnerCall] = []  # what was raised to the step; it may yet end with it
-        self._outlived: tuple[InnerCall, ...] = ()  # and what it has gone on after: that is recorded with the next call
+        self._outlived: tuple[InnerCall, ...] = ()  # and failures that the step has caught: they are recorded with the next call
         self._effects: dict[bytes, concurrent.futures.Future[None]] = {}  # under way in this attempt
         self._used: dict[str, Cost] = {}  # what other runs had cost when they ended
         self._waiting: set[concurrent.futures.Future[Any]] = set()  # what threads of the step wait for
@@ -366,7 +366,7 @@ class StepCalls:
         return await self._effect(way, made, fn, args, keyed=False)
 
     def _given(self, made: InnerCall, record: CallRecorded, wanted: OutputType) -> Any:
-        """What stands in the log, as the step got it then."""
+        """The recorded result, as the step got it then."""
         if record.error is not None:
             kind = CallRejected if record.error.kind == CallRejected.__name__ else CallFailed
             self.given = made.id
@@ -463,7 +463,7 @@ class _Way:
         raise AttemptOver
 
     def sent(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Have the host's event loop do something, from another thread."""
+        """Schedule work on the host's event loop, from another thread."""
         calls = self.calls
         if calls._is_over:  # and its event loop may have ended
             work.close()
@@ -676,10 +676,10 @@ class AnswerForm:
             schema = json.dumps(self._adapter.json_schema())
         except PydanticUserError as error:
             raise TypeError(f"people cannot answer with {kind!r:.100}, which is no type of data: {error.message}") from None
-        self.schema = schema if len(schema) <= _SCHEMA_CHARS_MAX else "{}"  # for whoever shows the question
+        self.schema = schema if len(schema) <= _SCHEMA_CHARS_MAX else "{}"  # for clients that show the question
 
     def read(self, answer: str) -> Any:
-        """The value that a text stands for: JSON, or as one writes a number, a date or one of several words.
+        """The value of a text: JSON, or as one writes a number, a date or one of several words.
 
         Raises ValueError with what is wrong with it.
         """

@@ -99,7 +99,7 @@ def standing_of(state: RunState) -> RunResult:
 
 
 def error_result(run_id: str, error: AgentRaftError, steps_total: int, started: float, commits: Commits | None = None) -> RunResult:
-    """The result of a life that ended without the log saying how: the store was lost. `commits` = the known ones of its log."""
+    """The result of an epoch that ended without the log saying how: the store was lost. `commits` = the known ones of its log."""
     return RunResult(
         task_id=run_id,
         success=False,

@@ -34,7 +34,7 @@ class WatchedLoop:
         self._running = running
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
-        self._asked_at: float | None = None  # when the loop was asked for a sign of life that it has not given
+        self._asked_at: float | None = None  # when the loop was asked for a heartbeat that it has not sent
         self._named: set[str] = set()
 
     def watch(self) -> None:
@@ -207,7 +207,7 @@ class TaskPool:
         self._queue.append(job)
 
     def go(self) -> None:
-        """Have a task take what is queued."""
+        """Make a task take the queued jobs."""
         if self._queue and self._next is None and (self._slots is None or len(self._workers) - self._elsewhere < self._slots):
             worker = self._next = _Worker(self._queue[0].context)
             self._workers.add(worker)

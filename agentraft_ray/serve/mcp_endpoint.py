@@ -1,4 +1,4 @@
-"""The pipelines of a server as tools of agents, over MCP at ``/v1/mcp``. Who asks has the rights of the token that he sends.
+"""The pipelines of a server as tools of agents, over MCP at ``/v1/mcp``. A caller has the rights of its token.
 
 Needs the extra ``mcp``. It takes a second to import, so that happens at the first request for it.
 """

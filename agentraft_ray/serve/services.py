@@ -123,10 +123,10 @@ class Host(Protocol):
         """Start a run; whether it is a new one. Returns when it is stored. Raises InvalidConfig, RunIdConflict ..."""
 
     async def resume(self, run_id: str) -> bool:
-        """Have an unfinished run driven; whether it is. Raises RunNotFound."""
+        """Resume an unfinished run; returns whether this host drives it. Raises RunNotFound."""
 
     async def look(self, run_id: str) -> None:
-        """A command was put into the inbox of a run: have it taken soon."""
+        """A command was put into the inbox of a run: ask its owner to read it soon."""
 
     async def breakers(self) -> list[BreakerView]:
         """The state of the breakers, the open ones first."""

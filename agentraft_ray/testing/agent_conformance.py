@@ -88,7 +88,7 @@ class Researcher:
         await self._entered.aclose()
 
     def at_exit(self, close: Callable[[], Awaitable[None]]) -> None:
-        """Have something closed when the test is over, before the servers end."""
+        """Close something when the test is over, before the servers end."""
         self._entered.push_async_callback(close)
 
     def run_id(self, topic: str) -> str:

@@ -167,6 +167,6 @@ def vectors_of(model: ModelName, requests: Sequence[VerifyInput]) -> np.ndarray:
 
 
 def _question(request: VerifyInput) -> str:
-    """The goal, if it is a question, to stand before the output: "Oslo" alone says nothing that a source could contradict."""
+    """The goal, if it is a question, as a prefix for the output: "Oslo" alone says nothing that a source could contradict."""
     goals = ((goal or "").strip() for goal in (request.step.goal, request.task.goal))
     return next((f"{goal[-_WINDOW_CHARS:]} " for goal in goals if goal.endswith(("?", "？"))), "")

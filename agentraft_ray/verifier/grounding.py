@@ -1,4 +1,4 @@
-"""Grounding: what an output states must stand in its allowed sources. Deterministic; knows texts, not truth."""
+"""Grounding: what an output states must appear in its allowed sources. Deterministic; knows texts, not truth."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def given_to(request: VerifyInput) -> list[Any]:
 
 
 class _Finding(NamedTuple):
-    """Something that stands in no source. `at` says where, in its text and its place of the output."""
+    """Something that appears in no source. `at` says where, in its text and its place of the output."""
 
     kind: str
     place: str
@@ -66,7 +66,7 @@ class _Finding(NamedTuple):
 
 
 class GroundingVerifier(Verifier):
-    """Rejects as HALLUCINATION an output with a value or quotation that stands in none of its sources; doubts one with such a name.
+    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources; doubts one with such a name.
 
     `sources`: texts or data, or a (sync or async) function of the request that returns them; default `given_to`. `allow`: more
     values that may be stated, such as computed ones; likewise values or a function.
@@ -76,7 +76,7 @@ class GroundingVerifier(Verifier):
     A rounded value must say that it is ("about", "$4.8 billion"). Numbers that only count the parts of the output are no claims.
     Quotations are compared word for word.
 
-    A name that stands nowhere gives an abstention whose hint has the name, so that the next judge decides, or else a person: names are
+    A name that is in no source gives an abstention whose hint has the name, so that the next judge decides, or else a person: names are
     told from other words by capitals, dictionary and place, which is not certain.
 
     `slots` maps places of a data output (``city``, ``items[0].id``) to what that very place may repeat: a dotted path into
@@ -153,7 +153,7 @@ class GroundingVerifier(Verifier):
 
     @for_any_size
     def _look_up(self, output: Any, given: list[Any]) -> list[_Finding] | None:
-        """Every claim that stands in no source; None where there is too much to read."""
+        """Every claim that appears in no source; None where there is too much to read."""
         texts = (leaf for one in (output, *given) for _, leaf in leaves(one, keys=True))
         if sum(len(text) if isinstance(text, (str, bytes)) else 1 for text in texts) > _CHARS_MAX:
             return None
@@ -292,7 +292,7 @@ def _repeats(leaf: Any, slot: Sources) -> bool:
 
 
 def _at(path: str, request: VerifyInput) -> Any:
-    """What stands at a dotted path, such as ``inputs.order.city`` or ``history.extract.name``; None where nothing does."""
+    """The value at a dotted path, such as ``inputs.order.city`` or ``history.extract.name``; None if there is none."""
     node: Any = {"goal": request.task.goal, "inputs": request.task.inputs, "history": dict(request.history)}
     for part in path.split("."):
         if isinstance(node, Mapping):

@@ -164,7 +164,7 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
 
 @cache
 def _registry() -> Any:
-    import pint  # noqa: PLC0415 - takes a while, and is needed for the few values that stand in another unit
+    import pint  # noqa: PLC0415 - takes a while, and is needed for the few values in another unit
 
     return pint.UnitRegistry(non_int_type=Decimal)
 

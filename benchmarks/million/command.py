@@ -402,7 +402,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--kill", type=float, nargs="?", const=0.5, metavar="SHARE", help="kill -9 the coordinator there (default: halfway)"
     )
-    parser.add_argument("--speculate-max", type=int, default=512, help="steps that may run ahead of a commit; 0: none (default 512)")
+    parser.add_argument("--speculate-max", type=int, default=512, help="steps that may run speculatively; 0: none (default 512)")
     parser.add_argument("--workers", type=int, default=2, help="worker processes (default 2)")
     parser.add_argument("--directory", help="where the run's own directory goes (default: the system's temporary one)")
     parser.add_argument("--json", metavar="FILE", help="write the findings there")

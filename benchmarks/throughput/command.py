@@ -86,7 +86,7 @@ def _own_cpu_us(sample: LoadSample) -> float:
 def _side_by_side(
     directory: Path, runs: Iterable[int], steps: int, repetitions: int, seconds: float
 ) -> tuple[dict[int, tuple[LoadSample, ...]], dict[int, tuple[LoopSample, ...]], dict[int, tuple[LoadSample, ...]]]:
-    """Ours, then the bare loop, then ours running ahead, over and over, so that what else the machine does falls on all of them."""
+    """Ours, then the bare loop, then ours with speculation, over and over, so that what else the machine does falls on all of them."""
     ours: dict[int, tuple[LoadSample, ...]] = {}
     bare: dict[int, tuple[LoopSample, ...]] = {}
     ahead: dict[int, tuple[LoadSample, ...]] = {}
@@ -111,7 +111,7 @@ def lines_of(measured: Measurement) -> Iterator[str]:
     yield _load_table(measured, measured.ours)
     yield "\nCPU us per step, and messages and trips to the store per step"
     yield _cost_table(measured)
-    yield "\nThe same chains, where all steps of a run may run ahead of its first commit"
+    yield "\nThe same chains, where all steps of a run run speculatively"
     yield _load_table(measured, measured.ahead)
     yield from _aim_lines(measured)
 

@@ -39,7 +39,7 @@ async def _say(ctx: StepContext) -> str:
 
 @cache
 def _chain(steps: int, *, pure: bool = False) -> Pipeline:
-    """A chain of trivial steps; `pure` ones say that they change nothing outside, so that they may run ahead of commits."""
+    """A chain of trivial steps; `pure` ones say that they change nothing outside, so that they may run speculatively."""
     return Pipeline([Step(f"s{index}", _say, pure=pure) for index in range(steps)], name=f"{'pure' if pure else 'chain'}{steps}")
 
 

@@ -1,7 +1,7 @@
 # Machines of a cloud without Kubernetes: `ray up cluster/deploy/ray-up.yaml`, then `ray job submit`. Here for AWS; other providers
 # differ in `provider` and `node_config` alone. The log's server is not among them: give the cluster a Valkey or Redis of its own with
 # appendonly yes, appendfsync always and maxmemory-policy noeviction. Jobs find its URL and the encryption key in a file, since what is given
-# to `ray job submit` stands in lists of processes and in Ray's logs. Make it once, with `chmod 600`:
+# to `ray job submit` appears in lists of processes and in Ray's logs. Make it once, with `chmod 600`:
 #   ~/agentraft.toml:  store = "rediss://agentraft:PASSWORD@log.internal:6379/0"
 #                      encryption_key = "..."
 cluster_name: agentraft

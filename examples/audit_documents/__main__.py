@@ -53,7 +53,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=_PROGRAM,
         description="Reads text documents, compares them with each other and writes a report in which every figure is counted "
-        "twice and every quotation is looked up in its source. Interrupt it and run it again: it goes on where it was.",
+        "twice and every quotation is looked up in its source. Interrupt it and run it again: it resumes where it was.",
     )
     parser.add_argument("directory", nargs="?", help="the documents (default: this project's docs and the installed packages' papers)")
     parser.add_argument("--out", metavar="DIR", help="where report.md goes (default: a folder in .agentraft/reports)")
@@ -81,7 +81,7 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
             print(f"resuming run {run_id} from checkpoint {before.verified_count} of {steps}", flush=True)
         result = await _until_interrupted(coordinator.run(audit.task), progress)
         if result is None:
-            print("interrupted; the same command goes on from the last checkpoint", file=sys.stderr)
+            print("interrupted; the same command resumes from the last checkpoint", file=sys.stderr)
             return INTERRUPTED
         print(ending(result))
         return _show(result, audit)
@@ -109,7 +109,7 @@ def _is_in_process(options: argparse.Namespace) -> bool:
 
 
 async def _latest(coordinator: Coordinator, audit: Audit, *, fresh: bool) -> tuple[Audit, RunResult | None]:
-    """The run to work on and how it stands: None for a new one. A run that failed stays as it is, the next one starts anew."""
+    """The run to work on and its state: None for a new one. A run that failed stays as it is, the next one starts anew."""
     generation, last = 0, None
     while (found := await _result(coordinator, audit.again(generation).task.id)) is not None:
         generation, last = generation + 1, found

@@ -1,4 +1,4 @@
-"""What each step's output must stand up to before it commits: recounts, completeness, and grounding in the files themselves."""
+"""The checks of each step's output before it commits: recounts, completeness, and grounding in the files themselves."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ class Recounted(FileCheck):
 
 
 class Grounded(FileCheck):
-    """Every quotation stands in the document that the claim names, and every number of a claim is its count or quoted."""
+    """Every quotation appears in the document that the claim names, and every number of a claim is its count or quoted."""
 
     def check(self, request: VerifyInput) -> VerificationResult:
         # Long documents take seconds to index; a loop of its own keeps that off the one that runs everything else.

@@ -33,7 +33,7 @@ _FIGURE_VALUE = re.compile(r"(\d[\d,.]*)\s?[A-Za-z%\u20ac$\u00a3]{0,12}\.?")
 
 
 class Quote(TypedDict):
-    """Words that stand in `source` exactly as given, white space apart."""
+    """Words that appear in `source` exactly as given, white space apart."""
 
     text: str
     source: str

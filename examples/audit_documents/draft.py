@@ -24,7 +24,7 @@ _DOCUMENTS_NAMED = 3  # in one finding
 
 
 class Claim(TypedDict):
-    """One line of the report. Every number in `text` is one of `counts` or stands in `quotes`."""
+    """One line of the report. Every number in `text` is one of `counts` or appears in `quotes`."""
 
     text: str
     counts: dict[str, int]

@@ -49,7 +49,7 @@ _IDS = {name.lower(): name for name, _, _ in _PHRASES}
 
 
 def licence_ids(text: str) -> list[str]:
-    """SPDX ids of the licences whose wording stands in `text`, in the order of our table; empty where none is known."""
+    """SPDX ids of the licences whose wording appears in `text`, in the order of our table; empty where none is known."""
     words = " ".join(text.replace("\u2019", "'").replace('"', "'").lower().split())
     return [name for name, needed, forbidden in _PHRASES if _says(words, needed) and not any(one in words for one in forbidden)]
 

@@ -15,7 +15,7 @@ _MARKDOWN = re.compile(r"([\\*_\[\]<>#])")
 
 
 def path_in(folder: str) -> str:
-    """Where the report of a run stands whose task names `folder`."""
+    """The path of the report of a run whose task names `folder`."""
     return str(Path(folder) / _REPORT_NAME)
 
 

@@ -48,7 +48,7 @@ class Review(TypedDict):
 
 
 class Published(TypedDict):
-    """Where the report stands."""
+    """Where the report is."""
 
     path: str
     sha256: str

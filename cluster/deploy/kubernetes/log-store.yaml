@@ -119,7 +119,7 @@ metadata:
   name: agentraft-log
   namespace: agentraft
 spec:
-  maxUnavailable: 0 # drain its node by hand: runs wait for it meanwhile, and go on
+  maxUnavailable: 0 # drain its node by hand: runs wait for it meanwhile, and then continue
   selector:
     matchLabels:
       app: agentraft-log

@@ -1,4 +1,4 @@
-# Who may talk to whom: nobody, except for what is named here and in egress.yaml. Ray runs what it is told: whoever reaches its ports and
+# All traffic is denied, except for what is named here and in egress.yaml. Ray runs any code that it gets: a client that reaches its ports and
 # has the token owns the cluster.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

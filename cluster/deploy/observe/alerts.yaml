@@ -1,4 +1,4 @@
-# Rules for Prometheus: what somebody should look at, and nothing that passes by itself.
+# Rules for Prometheus: what an operator should look at, and nothing that passes by itself.
 groups:
   - name: agentraft
     rules:
@@ -35,7 +35,7 @@ groups:
         for: 5m
         annotations:
           summary: Runs of {{ $labels.deployment }} wait for their log, and nothing is written.
-          action: Look at the log's server; runs go on by themselves when it is back.
+          action: Look at the log's server; runs continue by themselves when it is back.
       - alert: AgentRaftThreadsHang
         expr: sum by (deployment) (ray_agentraft_worker_overdue_threads) > 8
         for: 15m
