@@ -142,7 +142,7 @@ PIPELINES_BYTES_MAX = 256 * 1024 * 1024  # their definitions together
 
 
 class LoadedPipelines:
-    """Identity -> compiled pipeline. A pipeline that travels by path is also stored, so that another process or cluster can resume its runs.
+    """Identity -> compiled pipeline. One that travels by path is also stored, so that another process or cluster can resume its runs.
 
     A pipeline is kept while a run uses it, and while it is among the most recently used ones, within the limits above.
     """

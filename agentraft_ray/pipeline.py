@@ -114,7 +114,7 @@ class StepContext:
         books with `spend` is booked once.
 
         Raises:
-            CallFailed: `fn` raised (its cause), took too long, or returned what cannot be kept. When the step continues after that and makes
+            CallFailed: `fn` raised (its cause), took too long, or returned what cannot be kept. If the step continues after that and makes
                 another call, it is recorded, too; else the next attempt makes the call again.
             CallRejected: the verifier does not pass the result; `hint` says what to do better.
             TypeError: the call has no name, or an argument has no stable identity.

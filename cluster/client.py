@@ -75,7 +75,7 @@ class ClusterClient:
         until_waiting: bool = False,
         budget: Budget | None = None,
     ) -> Subscriber:
-        """A subscription that has not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
+        """A subscription, not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)

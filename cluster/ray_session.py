@@ -57,7 +57,7 @@ _DESCRIBE_S = 60.0
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
-    """Make sure that Ray is connected; returns whether it was joined or started here, so that leaving it is up to us. Raises InvalidConfig."""
+    """Connect to Ray if necessary. Returns whether this call joined or started it; then we must leave it. Raises InvalidConfig."""
     wanted = _wanted(address)
     if ray.is_initialized():
         return False

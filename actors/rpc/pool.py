@@ -220,7 +220,7 @@ class PoolPeer:
         self._is_watching = False
         self._cancelled: set[int] = set()
         self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
-        self._generation = 0  # counts the times that the peer was lost; replies and failures of an earlier one are ignored
+        self._generation = 0  # counts the times that the peer was lost; replies and failures from before a loss are ignored
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:

@@ -93,7 +93,7 @@ async def _begin(coordinator: _Coordinator, task: Task, run_id: str, budget: Bud
 
 
 async def _leave(coordinator: _Coordinator, begun: asyncio.Future[_Handle], run_id: str, parent: str) -> None:
-    """Cancel an abandoned child run. It may have been created just after its parent ended and cancelled the other children."""
+    """Cancel an abandoned child run if its parent has ended: it may have been created after the parent cancelled the others."""
     try:
         await begun
         if await coordinator.has_ended(parent):

@@ -82,7 +82,7 @@ class OurLoad:
     def repetition(self, runs: int, steps: int = 10, *, seconds: float = 1.0, ahead: bool = False) -> LoadSample:
         """Keep `runs` runs of `steps` steps going for about `seconds`; the first one of its kind is preceded by a warm-up.
 
-        `ahead`: the steps say that they are pure, and all of a run may run ahead of its first commit.
+        `ahead`: the steps say that they are pure, and all steps of a run may run speculatively.
         """
         rounds = self._rounds.get((runs, steps, ahead))
         if rounds is None:

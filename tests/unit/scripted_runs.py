@@ -89,7 +89,7 @@ class ScriptedRun:
         return self.feed(SpeculationReturned(self._next(RunStep).call, tuple(made), Cost(spent)))
 
     def judges(self, *passes: bool) -> ScriptedRun:
-        """A verdict about each output that ran ahead."""
+        """A verdict about each speculative output."""
         verdicts = [
             VerificationResult.ok(verifier="v1", confidence=0.9)
             if passed
