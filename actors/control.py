@@ -19,8 +19,8 @@ __all__ = ["ControlledActor", "Figures"]
 
 Figures = dict[str, float | int | str]
 
-_TICK_S = 0.5
-_TICKS_PER_REPORT = 4  # of figures for metrics, which Ray takes on every ten seconds
+_HEARTBEAT_S = 0.5
+_HEARTBEATS_PER_REPORT = 4  # of figures for metrics, which Ray takes on every ten seconds
 
 
 class ControlledActor:
@@ -37,10 +37,10 @@ class ControlledActor:
         self._draining = False
         self._work_loop: asyncio.AbstractEventLoop | None = None
         self._observer = None if observing is None else Observer(observing, self._shown)
-        self._ticks = 0
+        self._heartbeats = 0
         self._lines: LineServer | None = None
         try:
-            self._tick(asyncio.get_running_loop())
+            self._heartbeat(asyncio.get_running_loop())
         except RuntimeError:  # not made inside a loop: the first work call brings one
             return
 
@@ -53,7 +53,7 @@ class ControlledActor:
         """Register the running event loop as the work loop. Cheap; every work method begins with it."""
         loop = asyncio.get_running_loop()
         if loop is not self._work_loop:
-            self._tick(loop)
+            self._heartbeat(loop)
 
     async def listen(self, elsewhere: bool) -> bytes:
         """The `Address` of a line to this actor; `elsewhere`: for a process on another machine."""
@@ -108,20 +108,20 @@ class ControlledActor:
     def _shown(self) -> Figures:
         return {"lag_s": self._lag_s(), **self._figures()}
 
-    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._observer is not None and self._work_loop is None:
             loop.call_soon(self._observer.begin)
         self._work_loop = loop
-        self._due_at = time.monotonic() + _TICK_S
-        loop.call_later(_TICK_S, self._next_tick, loop)
+        self._due_at = time.monotonic() + _HEARTBEAT_S
+        loop.call_later(_HEARTBEAT_S, self._next_heartbeat, loop)
 
-    def _next_tick(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _next_heartbeat(self, loop: asyncio.AbstractEventLoop) -> None:
         if loop is not self._work_loop:  # the work has moved to another loop, which has its own heartbeat
             return
-        self._ticks += 1
-        if self._observer is not None and self._ticks % _TICKS_PER_REPORT == 0:
+        self._heartbeats += 1
+        if self._observer is not None and self._heartbeats % _HEARTBEATS_PER_REPORT == 0:
             self._observer.report()
-        self._tick(loop)
+        self._heartbeat(loop)
 
     def _lag_s(self) -> float:
         return max(0.0, time.monotonic() - self._due_at) if self._work_loop is not None else 0.0

@@ -90,7 +90,7 @@ async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(m
     fake = ModuleType("agentraft_ray.actors.observing")
     fake.RayMeter = lambda deployment: Meter()  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, "agentraft_ray.actors.observing", fake)
-    monkeypatch.setattr("agentraft_ray.actors.control._TICK_S", 0.002)
+    monkeypatch.setattr("agentraft_ray.actors.control._HEARTBEAT_S", 0.002)
 
     class Actor(ControlledActor):
         def _figures(self) -> Figures:
