@@ -165,10 +165,12 @@ class _Model:
 
 
 def claims(output: Any) -> list[str]:
-    """What an output says, in pieces that can be true or false by themselves: its sentences, or its fields. Never empty.
+    """What an output says, in pieces that can be true or false by themselves: its sentences and their clauses, or its fields. Never empty.
 
     >>> claims("Dear Ms Keller,\\n\\nthe invoice is open. Please pay 30 EUR.\\n\\nKind regards")
     ['the invoice is open.', 'Please pay 30 EUR.']
+    >>> claims("The rent is paid; the deposit is still open.")
+    ['The rent is paid', 'the deposit is still open.']
     >>> claims({"city": "Oslo", "days": [3, 4]})
     ['city: Oslo', 'days: 3', 'days: 4']
     """
@@ -180,7 +182,13 @@ def claims(output: Any) -> list[str]:
         pieces = [piece.strip() for piece in _SENTENCE_ENDS.split(_LINE_BEGINS.sub("", line).strip(" *_")) if piece]
         is_item = len(pieces) == 1 and _ITEM.match(line) and not pieces[0].endswith((",", ":"))  # however short, a list claims it
         found += pieces if is_item else filter(_says_something, pieces)
-    return found or [data.strip()]
+    return [clause for sentence in found for clause in _clauses(sentence)] or [data.strip()]
+
+
+def _clauses(sentence: str) -> list[str]:
+    """The statements that semicolons join: beside a right one, the model overlooks a wrong one. Short parts are items of a list."""
+    parts = sentence.split("; ")
+    return parts if all(len(part.split()) > 3 for part in parts) else [sentence]
 
 
 def _rows_named(lines: Sequence[str]) -> list[str]:
