@@ -25,7 +25,7 @@ __all__ = ["main", "text_of"]
 
 _PROVIDERS = ("openai", "anthropic", "bedrock", "gemini")
 _IN_FLIGHT = (1, 16, 256)
-_PAIRS, _QUICK_PAIRS = (40, 60), (4, 4)  # with a wrong value; with a wrong statement: those that no judge was made with
+_PAIRS, _QUICK_PAIRS = (40, 120), (4, 4)  # with a wrong value; with a wrong statement: those that no judge was made with
 _FLOOR = "openai's package alone"
 
 
