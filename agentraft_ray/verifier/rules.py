@@ -96,7 +96,7 @@ _BLANK = re.compile(
     r"|\[object Object\]|\bX{4,}\b|(?i:\b(?:dear|hello|hi|hallo|bonjour|hola|ciao) )(?:%s|undefined|None|null|NaN)\b"
     r"|\bNaN (?=[A-Z]{3}\b|[€$%])"
 )
-_MAY_BE_BLANK = re.compile(r"[{\[<]|XXXX|%s|undefined|None|null|NaN")  # next to no text has one of them
+_BLANK_MARKS = ("{", "[", "<", "XXXX", "%s", "undefined", "None", "null", "NaN")  # few texts have one; a regex would find them slowly
 _CODE = re.compile(r"```|</\w|=>|\{%|;\s*\n|\bdef \w")
 _MARKS = re.compile(r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]")
 _NO_VALUES = frozenset(("null", "undefined", "nan", "nil", "(null)", "<null>", "todo", "tbd"))
@@ -161,7 +161,7 @@ def _failed_head(text: str, goal: str, *, is_all: bool = True) -> str | None:
 def _remnant(text: str, goal: str) -> str | None:
     """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
     found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
-    if found is None and _MAY_BE_BLANK.search(text):
+    if found is None and any(map(text.__contains__, _BLANK_MARKS)):
         found = next(
             (
                 one
