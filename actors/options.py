@@ -87,6 +87,7 @@ CLASSES = {
 _FETCH_S = 60.0
 _CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release_lease", "revoke_lease")
 _BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
+_KEEP_LEASES = ("coordinator", "store")
 _CONTROL_CALLS_MAX = 16
 _WORK_CALLS_MAX = 10_000  # every caller holds a long poll or two; what is really worked on is bounded by the actors themselves
 
@@ -126,6 +127,8 @@ def create(
         "max_concurrency": _WORK_CALLS_MAX,
         "scheduling_strategy": "SPREAD",
     }
+    if role in _KEEP_LEASES:  # at Ray's niceness of 15 they would get a thirtieth of a core that another program wants too
+        options["runtime_env"] = {"env_vars": {"RAY_worker_niceness": "0"}}
     if resources:
         options["resources"] = dict(resources)
     if node_id is not None:
