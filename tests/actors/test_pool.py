@@ -382,3 +382,23 @@ async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divid
             pool.send(work(ticket), is_quick=ticket >= slow)
         await until(lambda: sum(len(peer.got) for peer in peers) == slow + quick, "all are sent")
         assert sorted(len(batch) for peer in peers for batch in peer.batches if batch) == sizes
+
+
+async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is_processed() -> None:
+    """Else the store has nothing to do while both batches are processed, and the coordinator nothing afterwards."""
+    order: list[str] = []
+    loop = asyncio.get_running_loop()
+
+    def on_replies(replies: Sequence[Reply]) -> None:
+        order.append("processed")
+        loop.call_soon(loop.call_soon, loop.call_soon, order.append, "sent")  # the append queue, its task, the store's writer
+
+    peers = [Scripted("a"), Scripted("b")]
+    for peer in peers:
+        peer.on_work = lambda request: returned(request.ticket, b"x")
+    async with pooled(*peers) as (pool, _):
+        pool.on_replies = on_replies
+        for ticket in range(40):
+            pool.send(work(ticket))
+        await until(lambda: len(order) == 4)
+    assert order == ["processed", "sent", "processed", "sent"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import threading
@@ -49,6 +50,11 @@ def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(short_direct
         assert up["address"] == ["127.0.0.1"]
     assert after_first == {"left": [], "threads": [], "sockets": [], "servers": []}
     assert after_hanging["servers"] == []
+
+
+def test_the_actors_that_keep_leases_do_not_give_way_to_other_programs(cluster: Cluster) -> None:
+    niceness = {name.split("/")[1]: os.getpriority(os.PRIO_PROCESS, figures["pid"]) for name, figures in cluster.stats().items()}
+    assert niceness["coordinator"] == niceness["store"] == os.getpriority(os.PRIO_PROCESS, 0)
 
 
 def test_a_name_that_is_taken_is_refused(cluster: Cluster, tmp_path: Path) -> None:
