@@ -13,7 +13,7 @@ __all__ = ["BreakerTimings", "Timings"]
 class BreakerTimings:
     """The intervals and time-outs of a coordinator."""
 
-    report_s: float = 0.25  # successes are gathered for so long; a failure is reported at once
+    report_s: float = 0.1  # successes are gathered for so long; a failure is reported at once
     poll_s: float = 1.0  # how often the actor is asked for changes while a scope is open, or permits are in use
     poll_half_open_s: float = 0.5  # the same once a cooldown is over: closed again is what parked runs wait for
     retry_s: float = 1.0  # a run that meets a half-open scope comes back after 1 to 2 times this

@@ -400,5 +400,5 @@ async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is
         pool.on_replies = on_replies
         for ticket in range(40):
             pool.send(work(ticket))
-        await until(lambda: len(order) == 4)
+        await until(lambda: len(order) == 4, "both batches")
     assert order == ["processed", "sent", "processed", "sent"]
