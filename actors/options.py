@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import pickle
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
@@ -29,11 +30,18 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
 
     def init(self: Any, half: bytes, other: bytes, *, observing: bytes | None = None) -> None:
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
+        if self.own_loop is not None:
+            self.own_loop.call(_lower_priority)
         self.actor = actor_class(*joined(half, other), observing=observing)
 
     public = [name for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction) if not name.startswith("_")]
     methods = {"__init__": init, "__module__": actor_class.__module__, **{name: _forwarding(name) for name in public}}
     return type(actor_class.__name__, (), methods)
+
+
+def _lower_priority() -> None:
+    """On Linux this applies to the calling thread and to those that it starts: pings are answered at the old priority."""
+    os.nice(max(0, _USERS_NICENESS - os.nice(0)))
 
 
 def _forwarding(name: str) -> Callable[..., Awaitable[Any]]:
@@ -87,7 +95,7 @@ CLASSES = {
 _FETCH_S = 60.0
 _CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release_lease", "revoke_lease")
 _BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
-_KEEP_LEASES = ("coordinator", "store")
+_USERS_NICENESS = 5  # at least, so that steps do not take the core from a coordinator; see decision 0033
 _CONTROL_CALLS_MAX = 16
 _WORK_CALLS_MAX = 10_000  # every caller holds a long poll or two; what is really worked on is bounded by the actors themselves
 
@@ -127,8 +135,6 @@ def create(
         "max_concurrency": _WORK_CALLS_MAX,
         "scheduling_strategy": "SPREAD",
     }
-    if role in _KEEP_LEASES:  # at Ray's niceness of 15 they would get a thirtieth of a core that another program wants too
-        options["runtime_env"] = {"env_vars": {"RAY_worker_niceness": "0"}}
     if resources:
         options["resources"] = dict(resources)
     if node_id is not None:

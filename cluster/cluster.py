@@ -23,6 +23,7 @@ from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
 from agentraft_ray.cluster.progress import Progress
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.cluster.stores import store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Task, run_id_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
@@ -73,6 +74,7 @@ class Cluster(ClusterClient):
         names.check_deployment(chosen.name)
         if chosen.telemetry:
             import_object(chosen.telemetry)  # here, where a wrong path is the caller's mistake
+        store_of(chosen)  # a wrong URL or key is refused before Ray starts, which takes seconds
         owns_ray = ray_session.start_or_join(chosen, address)
         deployed: Deployment | None = None
         cluster: Self | None = None

@@ -64,6 +64,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     if wanted:
         return join(wanted)
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
+    os.environ.setdefault("RAY_worker_niceness", "0")  # at Ray's 15, the store's server and every other program preempt a coordinator
     with _on_loopback():
         ray.init(
             address="local",

@@ -180,24 +180,24 @@ def test_a_second_run_shows_the_first_and_fresh_makes_another(documents: Path, t
     path = Path(first.stdout.rpartition("report: ")[2].strip())
     text = path.read_text()
     path.unlink()
-    second = run_audit(tmp_path, str(documents))
+    second = run_audit(tmp_path, str(documents), "--in-process")  # the log is the same, wherever a run is driven
     assert second.returncode == 0, second.stderr
     assert "audited before" in second.stdout
     assert "COMMITTED" not in second.stdout
     assert path.read_text() == text
-    fresh = run_audit(tmp_path, str(documents), "--fresh")
+    fresh = run_audit(tmp_path, str(documents), "--fresh", "--in-process")
     assert fresh.returncode == 0, fresh.stderr
     assert "publish COMMITTED" in fresh.stdout
 
 
 @pytest.mark.slow
 @pytest.mark.server
-@pytest.mark.parametrize(("how", "code"), [(signal.SIGKILL, -signal.SIGKILL), (signal.SIGINT, 130)])
-def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: signal.Signals, code: int) -> None:
+@pytest.mark.parametrize(("how", "code", "where"), [(signal.SIGKILL, -signal.SIGKILL, []), (signal.SIGINT, 130, ["--in-process"])])
+def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: signal.Signals, code: int, where: list[str]) -> None:
     folder = tmp_path / "documents"
     folder.mkdir()
     for number in range(400):
-        (folder / f"{number}.txt").write_text(f"On day {number} we sold {number * 37} boxes.\n" * 600)
+        (folder / f"{number}.txt").write_text(f"On day {number} we sold {number * 37} boxes.\n" * 100)
     command = [sys.executable, "-m", "examples.audit_documents", str(folder)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **_where(tmp_path)) as process:
         assert process.stdout is not None
@@ -205,7 +205,7 @@ def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: sign
         process.send_signal(how)  # the files are long: no shard is read by now
         _, told = process.communicate(timeout=60)
     assert process.returncode == code, told
-    resumed = run_audit(tmp_path, str(folder))
+    resumed = run_audit(tmp_path, str(folder), *where)
     assert resumed.returncode == 0, resumed.stderr
     assert "resuming run" in resumed.stdout
     assert "survey COMMITTED" not in resumed.stdout

@@ -16,7 +16,8 @@ COPY cluster/deploy/requirements-cpu.txt /tmp/
 RUN pip install --no-cache-dir --no-deps --require-hashes --requirement /tmp/requirements-cpu.txt
 ENV PYTHONUNBUFFERED=1 \
     RAY_ENABLE_UV_RUN_RUNTIME_ENV=0 \
-    RAY_USAGE_STATS_ENABLED=0
+    RAY_USAGE_STATS_ENABLED=0 \
+    RAY_worker_niceness=0
 WORKDIR /home/ray
 ENTRYPOINT ["tini", "--"]
 CMD ["python"]

@@ -64,6 +64,7 @@ def _ray() -> Iterator[Any]:
                 "num_cpus": CPUS,
                 "node_ip_address": "127.0.0.1",
                 "include_dashboard": False,
+                "include_log_monitor": False,
                 "object_store_memory": 100_000_000,
             },
         )

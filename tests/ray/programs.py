@@ -54,7 +54,7 @@ def launch_and_close(directory: str) -> None:
             actors = [int(figures["pid"]) for figures in cluster.stats().values()]
             below = descendants()
             run = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster).run_sync(Task("leaving nothing"))
-            say(output=run.output, actors=len(actors), servers=len(servers(directory)), address=addresses())
+            say(output=run.output, actors=len(actors), servers=len(servers(directory)), address=addresses(), niceness=niceness(cluster))
             if hangs:
                 deployment._DRAIN_S = 1.0  # in vain
                 os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
@@ -65,6 +65,17 @@ def launch_and_close(directory: str) -> None:
             sockets=[path.name for path in Path(directory).rglob("*.sock")],
             servers=servers(directory),
         )
+
+
+def niceness(cluster: Cluster) -> dict[str, int]:
+    """The highest niceness among the threads of each kind of actor, and that of this program."""
+    found = {"program": os.nice(0)}
+    for name, figures in cluster.stats().items():
+        role = name.split("/")[1]
+        for thread in Path(f"/proc/{figures['pid']}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):  # it has just ended
+                found[role] = max(found.get(role, -20), os.getpriority(os.PRIO_PROCESS, int(thread.name)))
+    return found
 
 
 def servers(directory: str) -> list[int]:

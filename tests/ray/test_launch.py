@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -44,17 +43,15 @@ def alone(environment: dict[str, str]) -> dict[str, str]:
 
 def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(short_directory: Path, environment: dict[str, str]) -> None:
     """And it stops its server though an actor that uses it hangs."""
+    environment.pop("RAY_worker_niceness", None)
     first, after_first, second, after_hanging = run_program("launch_and_close", str(short_directory), env=alone(environment))
     for up in (first, second):
         assert (up["output"], up["actors"], up["servers"]) == ("A report on 5 words of findings.", 5, 1)
         assert up["address"] == ["127.0.0.1"]
+        here = up["niceness"]["program"]
+        assert (up["niceness"]["coordinator"], up["niceness"]["worker"]) == (here, max(here, 5)), "only steps give way"
     assert after_first == {"left": [], "threads": [], "sockets": [], "servers": []}
     assert after_hanging["servers"] == []
-
-
-def test_the_actors_that_keep_leases_do_not_give_way_to_other_programs(cluster: Cluster) -> None:
-    niceness = {name.split("/")[1]: os.getpriority(os.PRIO_PROCESS, figures["pid"]) for name, figures in cluster.stats().items()}
-    assert niceness["coordinator"] == niceness["store"] == os.getpriority(os.PRIO_PROCESS, 0)
 
 
 def test_a_name_that_is_taken_is_refused(cluster: Cluster, tmp_path: Path) -> None:
