@@ -141,12 +141,12 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
 class LocalRun(ActiveRun):
     """A run that this process executes for a local caller.
 
-    `commits` is what its result is made of. `ended` is set when it has finished or waits for long, and with the `error` of one that
+    `commits` is what its result is made of. It has `ended` when it has finished or waits for long, or with the `error` of one that
     cannot continue. Its steps see the context variables of the caller. `lapses` = how often the lease had ended when the owner of the
     run was last seen. `stopping` = the tasks of cancelled work, which may still clean up.
     """
 
-    __slots__ = ("_caller", "context", "ended", "error", "lapses", "stopping", "tell")
+    __slots__ = ("_caller", "_has_ended", "_waiter", "context", "error", "lapses", "stopping", "tell")
 
     def __init__(
         self,
@@ -165,7 +165,8 @@ class LocalRun(ActiveRun):
         self.tell = tell
         self.lapses = lapses
         self.context = contextvars.copy_context()
-        self.ended = asyncio.Event()
+        self._has_ended = False
+        self._waiter: asyncio.Future[None] | None = None  # an `asyncio.Event` would take a kilobyte of each live run
         self.error: Exception | None = None
         self.stopping: list[asyncio.Task[None]] = []
         self._caller = asyncio.current_task()
@@ -177,6 +178,13 @@ class LocalRun(ActiveRun):
 
     def end(self, error: Exception | None = None) -> None:
         """It has ended here."""
-        if not self.ended.is_set():
-            self.error = error
-            self.ended.set()
+        if not self._has_ended:
+            self._has_ended, self.error = True, error
+            if self._waiter is not None and not self._waiter.done():
+                self._waiter.set_result(None)
+
+    async def ended(self) -> None:
+        """Wait for `end`; for its caller alone."""
+        if not self._has_ended:
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter

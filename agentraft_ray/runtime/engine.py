@@ -249,12 +249,12 @@ class LocalEngine:
         limits = self._environment.limits
         try:
             self._appends.after(begin, *arguments)
-            await run.ended.wait()
+            await run.ended()
         except asyncio.CancelledError:
             self._appends.after(self.scheduler.release, run)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.drain_s):
-                    await run.ended.wait()
+                    await run.ended()
             raise
         finally:
             if not run.is_gone:

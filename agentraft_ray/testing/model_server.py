@@ -69,8 +69,10 @@ class ModelServer:
         try:
             while await self._one(reader, writer):
                 pass
-        except (ConnectionError, asyncio.IncompleteReadError, asyncio.CancelledError):
-            pass  # the client has gone, or the server goes
+        except (ConnectionError, asyncio.IncompleteReadError):
+            pass  # the client has gone
+        except asyncio.CancelledError:  # the server ends; with TLS, `close` would wait 30 s for a client that keeps its connection
+            writer.transport.abort()
         finally:
             self._tasks.discard(task)
             self.open_connections -= 1
