@@ -294,8 +294,9 @@ class PoolPeer:
         try:
             replies = await self._call(requests, sent_at)
         except AgentRaftError as error:
-            if generation == self._generation:
-                self._lost(error)
+            async with self.pool.turn:  # replies that came before the loss are processed first
+                if generation == self._generation:
+                    self._lost(error)
             return
         async with self.pool.turn:
             # What earlier replies have led to leaves first: then the store and the peers work while these are processed.

@@ -402,3 +402,25 @@ async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is
             pool.send(work(ticket))
         await until(lambda: len(order) == 4, "both batches")
     assert order == ["processed", "sent", "processed", "sent"]
+
+
+async def test_replies_that_came_just_before_their_peer_died_count() -> None:
+    exchanges: list[asyncio.Future[bytes]] = []
+
+    class Held(Scripted):
+        async def call(self, method: str, *args: Any) -> Any:
+            if method != "exchange":
+                return await super().call(method, *args)
+            exchanges.append(asyncio.get_running_loop().create_future())
+            return await exchanges[-1]
+
+    async with pooled(Held("a")) as (pool, seen):
+        for ticket in range(20):
+            pool.send(work(ticket))
+        await until(lambda: len(exchanges) == 1, "the first exchange")
+        pool.send(work(20))
+        await until(lambda: len(exchanges) == 2, "the second exchange")
+        exchanges[0].set_result(encode([returned(ticket, b"x") for ticket in range(20)]))
+        exchanges[1].set_exception(PeerLost("dead", peer="a"))
+        await until(lambda: bool(seen.lost), "the loss")
+    assert (list(seen.replies), seen.lost) == (list(range(20)), [20])
