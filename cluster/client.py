@@ -108,7 +108,7 @@ class ClusterClient:
         """The result of a run that is followed."""
         return await subscriber.result(self._client_for(subscriber.run_id))
 
-    async def go_on(self, compiled: CompiledPipeline, run_id: str, sink: EventSink | None) -> RunResult:
+    async def resume_run(self, compiled: CompiledPipeline, run_id: str, sink: EventSink | None) -> RunResult:
         """A new epoch of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):

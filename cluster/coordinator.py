@@ -94,7 +94,7 @@ class ClusterCoordinator(Coordinator):
         cluster = self.cluster
         sink = _sink(self._on_event)
         with waits_for_run():
-            return await _flushed(cluster.background.wait(cluster.go_on(self.compiled, run_id, _sink(_relay(sink)))), sink)
+            return await _flushed(cluster.background.wait(cluster.resume_run(self.compiled, run_id, _sink(_relay(sink)))), sink)
 
     async def cancel(self, run_id: str, *, by: str = "") -> None:
         """End a run in any state."""

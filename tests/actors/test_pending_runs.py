@@ -215,9 +215,9 @@ async def test_pipelines_that_differ_in_their_code_alone_run_their_own(cluster: 
 
 
 class UserProgram:
-    """What `Cluster.go_on` needs of a cluster."""
+    """What `Cluster.resume_run` needs of a cluster."""
 
-    go_on, end = Cluster.go_on, Cluster.end
+    resume_run, end = Cluster.resume_run, Cluster.end
 
     def __init__(self, client: Client) -> None:
         self._client = client
@@ -238,7 +238,7 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
         await client.run(compiled, run_id, until_waiting=True)
     pipelines = cluster.actor(SHARD).pipelines
     cluster.faults.kill_at.append((SHARD, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
-    assert (await UserProgram(client).go_on(own, "run", None)).status == "waiting"  # type: ignore[misc]
+    assert (await UserProgram(client).resume_run(own, "run", None)).status == "waiting"  # type: ignore[misc]
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
     await cluster.check("run")
@@ -250,7 +250,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     assert (await client.run(compiled, "run")).success
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    assert (await UserProgram(client).go_on(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
+    assert (await UserProgram(client).resume_run(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
     cluster.kill(SHARD)  # now nobody knows the pipeline, and nobody can say whether it loads
     assert (await client.run(compiled, "run", None)).output == "This is a."
 
