@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
-from itertools import accumulate
 from typing import NamedTuple
 
 from redis.exceptions import RedisError
@@ -72,11 +70,16 @@ class Write:
 
     def take(self, room_runs: int, room_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
         """The next items that a batch has room for, and their bytes; they count as sent from now on."""
-        first = self.sent
-        sizes = list(accumulate(map(len, self.items[first : first + room_runs])))
-        count = max(bisect_right(sizes, room_bytes), min(at_least_one, len(sizes)))
-        self.sent += count
-        return range(first, self.sent), sizes[count - 1] if count else 0
+        first, size = self.sent, 0
+        stop = min(first + room_runs, len(self.items))
+        for position in range(first, stop):
+            more = size + len(self.items[position])
+            if more > room_bytes and not (at_least_one and position == first):
+                stop = position
+                break
+            size = more
+        self.sent = stop
+        return range(first, stop), size
 
     def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
         """Store the answers to the items at `positions`; wakes the caller when none is missing, unless it has gone."""

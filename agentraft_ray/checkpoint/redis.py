@@ -71,20 +71,20 @@ def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, clai
     return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
 
 
-@lru_cache(maxsize=16)
-def _append_layout(id_bytes: int, head_bytes: int, new_head_bytes: int) -> struct.Struct:
-    """The index, three fields with their lengths, and the number of records."""
-    return struct.Struct(f">II{id_bytes}sI{head_bytes}sI{new_head_bytes}sI")
-
-
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
     """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
     wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
-    id_bytes, head_bytes, new_bytes = len(entry.append_id), len(entry.head), len(entry.new_head)
-    place = _append_layout(id_bytes, head_bytes, new_bytes).pack(
-        entry.index, id_bytes, entry.append_id, head_bytes, entry.head, new_bytes, entry.new_head, len(entry.records)
-    )
-    parts = [_append_header(wide, entry.status, leased, entry.token, entry.claim), place]
+    parts = [
+        _append_header(wide, entry.status, leased, entry.token, entry.claim),
+        _length(entry.index),
+        _length(len(entry.append_id)),
+        entry.append_id,
+        _length(len(entry.head)),
+        entry.head,
+        _length(len(entry.new_head)),
+        entry.new_head,
+        _length(len(entry.records)),
+    ]
     for record in entry.records:
         parts += (_length(len(record)), record)
     if not wide:
