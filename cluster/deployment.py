@@ -14,12 +14,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 
 from agentraft_ray.actors.breaker.messages import BreakerSettings
-from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.observing import Observing, RayMeter
 from agentraft_ray.actors.rpc import names, ray_calls
@@ -35,7 +34,7 @@ from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.actor_factory import Placement, RayActorFactory
 from agentraft_ray.cluster.autoscaler import Figures, Groups
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.cluster.stores import limits_of
+from agentraft_ray.cluster.stores import limits_of, store_spec_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Step
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
@@ -175,15 +174,13 @@ _ISOLATED_ENDS_AFTER_S = 2.0
 def coordinator_settings(settings: ClusterSettings) -> CoordinatorSettings:
     """What every coordinator of a deployment with these settings has in common."""
     limits = limits_of(settings)
-    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
-    spec = StoreSpec.embedded(settings.directory, **words) if settings.store == "embedded" else StoreSpec.server(settings.store, **words)
     key = settings.encryption_key
     return CoordinatorSettings(
         settings.name,
         secrets.token_hex(4),
         0,
         settings.shards,
-        spec,
+        store_spec_of(settings, limits),
         {"": [names.worker(settings.name, "", number) for number in range(settings.worker_count)]},
         [names.verifier(settings.name, number) for number in range(settings.verifier_count)],
         settings.runs_max,

@@ -12,7 +12,7 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster.settings import ClusterSettings, Setting, explain, made
 from agentraft_ray.limits import Limits
 
-__all__ = ["LOOK_S", "cipher_of", "explain_here", "limits_of", "settings_here", "store_of"]
+__all__ = ["LOOK_S", "cipher_of", "explain_here", "limits_of", "settings_here", "store_of", "store_spec_of"]
 
 
 LOOK_S = 3.0
@@ -44,11 +44,15 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
     limits = limits_of(settings)
     if wait_s is not None:
         limits = replace(limits, store_wait_s=wait_s)
-    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
-    is_embedded = settings.store == "embedded"
-    store = open_store(StoreSpec.embedded(settings.directory, **words) if is_embedded else StoreSpec.server(settings.store, **words))
+    store = open_store(store_spec_of(settings, limits))
     store.own_cipher = cipher_of(settings)
     return store
+
+
+def store_spec_of(settings: ClusterSettings, limits: Limits) -> StoreSpec:
+    """The description of the store that the settings name. Raises InvalidConfig."""
+    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
+    return StoreSpec.embedded(settings.directory, **words) if settings.store == "embedded" else StoreSpec.server(settings.store, **words)
 
 
 def cipher_of(settings: ClusterSettings) -> Cipher:
