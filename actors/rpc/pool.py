@@ -45,7 +45,7 @@ BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second exchange goes to a peer, unless they fill one: a message costs
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
 QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
-_LONG_REPLIES_MIN = 8  # so many take longer to process than a write to the store takes
+_LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
 _ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
 _IN_FLIGHT_MAX = 2  # one exchange is worked on while the next one is on its way
 
@@ -92,7 +92,7 @@ class Pool:
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
         self.is_held = False
-        self.turn = asyncio.Lock()  # to process the replies of one exchange
+        self.turn = asyncio.Lock()  # exchanges that have returned are processed in order
         self._peers = [PoolPeer(self, actor) for actor in peers]
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
@@ -299,7 +299,7 @@ class PoolPeer:
                     self._lost(error)
             return
         async with self.pool.turn:
-            # What earlier replies have led to leaves first: then the store and the peers work while these are processed.
+            # Yield until pending appends and requests are sent, so that the store and the peers work while we process these replies.
             for _ in range(_ROUNDS_TO_SEND if len(replies) >= _LONG_REPLIES_MIN else 0):
                 await asyncio.sleep(0)
         await self._answered(requests, replies, generation)
