@@ -102,14 +102,11 @@ class Inboxes:
     async def look(self, run_ids: Iterable[str]) -> None:
         """These runs may have changed, or have messages in their inboxes."""
         with contextlib.suppress(StoreError):  # it is found when the store is back
-            waiting = []
-            for run_id in run_ids:
-                commands = await self._store.inbox(run_id) if run_id in self._scheduler.runs else ()
-                if commands:
-                    self._scheduler.take(run_id, commands)
-                live = self._scheduler.runs.get(run_id)
-                if live is not None and live.state.parked is not None:
-                    waiting.append(live)
+            runs = self._scheduler.runs
+            here = [run_id for run_id in run_ids if run_id in runs]
+            for run_id, commands in (await self._store.inboxes(here)).items():
+                self._scheduler.take(run_id, commands)
+            waiting = [runs[run_id] for run_id in here if run_id in runs and runs[run_id].state.parked is not None]
             if waiting:
                 await self._pending_runs.drop_taken_over(waiting)
 

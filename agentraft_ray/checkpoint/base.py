@@ -7,6 +7,7 @@ append, where, and that it happens once. Every call that changes a log is atomic
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Sequence
@@ -16,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
+from agentraft_ray.errors import ForeignKey, InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
 from agentraft_ray.identity import NO_OWNER, OwnerToken
 
 __all__ = [
@@ -312,6 +313,18 @@ class RunStore(ABC):
     @abstractmethod
     async def inbox(self, run_id: str) -> list[Command]:
         """The commands that wait, in the order they came."""
+
+    async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """Those inboxes of many runs that are not empty. Owners poll this all the time, and nearly always get nothing.
+
+        An inbox that cannot be read (ForeignKey) counts as empty, so that it does not hide the others.
+        """
+        found = {}
+        for run_id in run_ids:
+            with contextlib.suppress(ForeignKey):
+                if commands := await self.inbox(run_id):
+                    found[run_id] = commands
+        return found
 
     @abstractmethod
     async def renew_lease(self, owner: str, ttl_s: float) -> None:

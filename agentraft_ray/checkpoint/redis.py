@@ -474,6 +474,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         ordered = sorted((packed[:12], name, packed[12:]) for name, packed in waiting.items())
         return [Command(name.decode(), body) for _, name, body in ordered]
 
+    async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """See `RunStore.inboxes`. One command if all are empty; on a Redis Cluster, one round trip to each server."""
+        keys = [self.keys.run(run_id).inbox for run_id in run_ids]
+        if not keys or not await self._calls.read(lambda client: client.exists(*keys), ""):
+            return {}
+        return await super().inboxes(run_ids)
+
     async def open_runs(self) -> list[str]:
         """See `RunStore.open_runs`."""
         return await self._index.open_runs()

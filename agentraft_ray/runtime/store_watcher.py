@@ -101,9 +101,9 @@ class StoreWatcher:
     async def _poll(self) -> None:
         while self._active or self._waiting:
             active, self._turns[0] = in_turn(self._active, self._turns[0])
-            for run_id in active:
-                with contextlib.suppress(StoreError):
-                    await self.look(run_id)
+            with contextlib.suppress(StoreError):  # they are found when the store is back
+                for run_id, commands in (await self._store.inboxes(active)).items():
+                    self._take(run_id, commands)
             if self._waiting:
                 try:
                     await self._look_at_waiting()
@@ -122,6 +122,5 @@ class StoreWatcher:
             if not isinstance(meta, RunMeta) or meta.status == "finished" or meta.index > self._lengths.get(run_id, meta.index):
                 self._tell(run_id)
         some, self._turns[1] = in_turn(run_ids, self._turns[1])
-        for run_id in some:
-            if run_id in self._waiting and await self._store.inbox(run_id):
-                self._tell(run_id)
+        for run_id in await self._store.inboxes(some):
+            self._tell(run_id)

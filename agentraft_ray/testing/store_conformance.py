@@ -679,6 +679,19 @@ class StoreConformance:
             assert not await store.push_command(pen.run_id, Command("c5", b""))
             assert not await store.push_command(new_run_id(), Command("c6", b""))
 
+    async def test_the_inboxes_of_many_runs_are_read_in_one_call(self) -> None:
+        async with self.opened() as store:
+            pens = await asyncio.gather(*(admitted(store) for _ in range(10)))
+            ids = [new_run_id(), *(pen.run_id for pen in pens)]
+            assert await store.inboxes([]) == await store.inboxes(ids) == {}
+            sent = [Command("c2", b"first"), Command("c1", b"second")]
+            for run_id, command in ((ids[3], sent[0]), (ids[3], sent[1]), (ids[10], sent[1])):
+                await store.push_command(run_id, command)
+            assert await store.inboxes(ids) == {ids[3]: sent, ids[10]: sent[1:]}
+            assert await store.inboxes(ids[:3]) == {}
+            await pens[2].write(b"took", taken=("c1", "c2"))
+            assert await store.inboxes(ids) == {ids[10]: sent[1:]}
+
     async def test_documents_are_kept_by_name_and_the_last_one_counts(self) -> None:
         async with self.opened() as store:
             tag = secrets.token_hex(6)

@@ -370,10 +370,10 @@ async def test_a_waiting_run_that_somebody_else_has_ended_is_over_for_its_client
     await client.run(compiled, "run", until_waiting=True)
     subscriber = await client.submit(compiled, "run")
 
-    async def empty(run_id: str) -> list[Command]:
-        return []  # whoever ended the run has taken the command
+    async def empty(run_ids: list[str]) -> dict[str, list[Command]]:
+        return {}  # whoever ended the run has taken the command
 
-    monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inbox", empty)
+    monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inboxes", empty)
     assert await Ledger(client.store, limits=cluster.limits).cancel("run")
     if look:
         await client.link("run").call("look", ["run"])
