@@ -24,6 +24,7 @@ from agentraft_ray.actors.breaker.messages import (
     ProbeRequests,
     Report,
     Reported,
+    ScopeOutcomes,
     ScopeWord,
 )
 from agentraft_ray.actors.control import ControlledActor, Figures
@@ -82,6 +83,10 @@ class PolicyBreakers:
             self.version += 1  # a scope was forgotten: save the snapshot before publishing the new number
         return True
 
+    def is_news(self, seen: ScopeOutcomes) -> bool:
+        """Whether these outcomes would change the window of their scope."""
+        return not self._breakers.is_healthy(seen.scope) or any(failed for _, _, failed in seen.outcomes)
+
     def ask(self, ask: ProbeRequest, now_s: float) -> Permit | None:
         """The permit, if this attempt is the probe of a half-open scope."""
         before = self._breakers.standing(ask.scope, now_s)
@@ -97,7 +102,9 @@ class PolicyBreakers:
     def word(self, scope: str, now_s: float) -> ScopeWord:
         """The state of a scope."""
         standing = self._breakers.standing(scope, now_s)
-        return ScopeWord(scope, standing.generation, standing.state, max(0.0, standing.retry_at_s - now_s))
+        return ScopeWord(
+            scope, standing.generation, standing.state, max(0.0, standing.retry_at_s - now_s), self._breakers.is_healthy(scope)
+        )
 
     def changes_since(self, version: int) -> list[str]:
         """The scopes that changed after `version`."""
@@ -194,10 +201,11 @@ class BreakerActor(ControlledActor):
         now_s = self._clock()
         breakers = self._breakers_of(report.policy)
         before = breakers.version
+        has_news = any(map(breakers.is_news, report.scopes))
         if breakers.hear(report, now_s):
             self._counts["reports"] += 1
             self._counts["outcomes"] += sum(len(seen.outcomes) for seen in report.scopes)
-            self._stale = self._stale or bool(report.scopes)
+            self._stale = self._stale or has_news
         self._changes += breakers.version != before
         since = report.version if report.incarnation == self.incarnation else 0
         scopes = dict.fromkeys(seen.scope for seen in report.scopes)

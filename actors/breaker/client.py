@@ -45,14 +45,14 @@ class LocalPermit(msgspec.Struct, frozen=True, gc=False):
 class Scope:
     """One scope as this coordinator sees it. `generation` is the actor's latest one; permits of other generations are void.
 
-    `open_until_s` is None while the scope is closed. `successes` are the latest, not yet folded into `outcomes`; more than a window of them
-    in a row never matters. `tripped_in` = number of the report that says why it was opened here: failures, or (`is_shut`) a service that
+    `open_until_s` is None while the scope is closed. `successes` = those since the last failure here; more than a window of them never
+    matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the report that says why it was opened here: failures, or (`is_shut`) a service that
     asked for a pause. It is open for at most `open_s_max`.
     """
 
     __slots__ = (
-        "ask_at_s", "generation", "is_dirty", "is_shut", "known_version", "open_s_max", "open_until_s", "outcomes", "successes",
-        "tripped_in",
+        "ask_at_s", "generation", "is_dirty", "is_healthy", "is_shut", "known_version", "open_s_max", "open_until_s", "outcomes",
+        "successes", "tripped_in", "unreported",
     )  # fmt: skip
 
     def __init__(self, generation: int, window: int) -> None:
@@ -63,6 +63,8 @@ class Scope:
         self.ask_at_s = 0.0
         self.successes: deque[LocalPermit] = deque(maxlen=window)
         self.outcomes: deque[tuple[str, str, bool]] = deque(maxlen=4 * window)
+        self.unreported = 0
+        self.is_healthy = False
         self.is_dirty = False
         self.known_version = 0
         self.tripped_in: int | None = None
@@ -71,6 +73,13 @@ class Scope:
         """They belong to a generation that is over."""
         self.successes.clear()
         self.outcomes.clear()
+        self.unreported = 0
+
+    def queue_successes(self) -> None:
+        """Move the unreported successes to `outcomes`. Of a healthy scope the last one is enough: it ends a row of failures elsewhere."""
+        count = min(self.unreported, 1 if self.is_healthy else len(self.successes))
+        self.outcomes.extend((permit.attempt_id, permit.run_id, False) for permit in list(self.successes)[len(self.successes) - count :])
+        self.unreported = 0
 
 
 _UNTOLD = 2**63  # the number of a report that is not made yet
@@ -134,6 +143,7 @@ class CoordinatorBreakers:
                 return
             if outcome == "success":
                 found.successes.append(permit)
+                found.unreported += 1
                 if not found.is_dirty:
                     self._mark(permit.scope, found, now_s)
             elif outcome == "failure":
@@ -196,7 +206,7 @@ class CoordinatorBreakers:
             del self._dirty[scope]
             found = self._scopes[scope]
             found.is_dirty = False
-            self._fold(scope, found, now_s)
+            found.queue_successes()
             if found.tripped_in == _UNTOLD:
                 found.tripped_in = self._number
             if found.outcomes:
@@ -299,27 +309,26 @@ class CoordinatorBreakers:
             found.open_until_s = found.ask_at_s = now_s + longest_s
         return found.open_until_s
 
-    def _fail(self, found: Scope, leave: LocalPermit, now_s: float) -> None:
-        self._fold(leave.scope, found, now_s)
-        found.outcomes.append((leave.attempt_id, leave.run_id, True))
+    def _fail(self, found: Scope, failed: LocalPermit, now_s: float) -> None:
+        found.is_healthy = False
+        found.queue_successes()
+        found.outcomes.append((failed.attempt_id, failed.run_id, True))
         if not found.is_dirty:
-            self._mark(leave.scope, found, now_s)
-        if found.open_until_s is None:
-            moved = self._local.observe(leave.scope, found.generation, leave.attempt_id, leave.run_id, True, now_s)
-            if moved is BreakerState.OPEN:
-                found.open_until_s = found.ask_at_s = now_s + self.policy.cooldown_s
-                found.tripped_in, found.is_shut = _UNTOLD, False
-                self._open.add(leave.scope)
+            self._mark(failed.scope, found, now_s)
+        if found.open_until_s is None and self._opens_here(found, failed, now_s):
+            found.open_until_s = found.ask_at_s = now_s + self.policy.cooldown_s
+            found.tripped_in, found.is_shut = _UNTOLD, False
+            self._open.add(failed.scope)
+        found.successes.clear()
         self._hurry()
 
-    def _fold(self, scope: str, found: Scope, now_s: float) -> None:
-        """Put the latest successes where they belong in the order of outcomes."""
-        if found.open_until_s is None:  # nothing happens here unless the local breaker has forgotten the scope
-            self._local.adopt(scope, ScopeStatus(found.generation, BreakerState.CLOSED, now_s), now_s)
-            for leave in found.successes:
-                self._local.observe(scope, found.generation, leave.attempt_id, leave.run_id, False, now_s)
-        found.outcomes.extend((leave.attempt_id, leave.run_id, False) for leave in found.successes)
-        found.successes.clear()
+    def _opens_here(self, found: Scope, failed: LocalPermit, now_s: float) -> bool:
+        """Count a failure, and the successes before it, in the local breaker; whether that opens the scope."""
+        scope, generation = failed.scope, found.generation
+        self._local.adopt(scope, ScopeStatus(generation, BreakerState.CLOSED, now_s), now_s)  # it may have forgotten the scope
+        for permit in found.successes:
+            self._local.observe(scope, generation, permit.attempt_id, permit.run_id, False, now_s)
+        return self._local.observe(scope, generation, failed.attempt_id, failed.run_id, True, now_s) is BreakerState.OPEN
 
     def _adopt(self, word: ScopeWord, version: int, now_s: float) -> Scope | None:
         """Apply the actor's state, unless it is older than the last one, or does not know yet why the scope was opened here."""
@@ -336,7 +345,7 @@ class CoordinatorBreakers:
         if word.generation != found.generation:
             found.forget_outcomes()
             is_untold = is_untold and found.is_shut  # failures of another generation count no more
-        found.generation = word.generation
+        found.generation, found.is_healthy = word.generation, word.is_healthy and not is_untold and not found.outcomes
         if is_untold and (is_closed or (found.is_shut and (found.open_until_s or 0.0) > now_s + word.retry_in_s)):
             return found
         found.tripped_in = None

@@ -86,12 +86,14 @@ class Listen(_Message, frozen=True):
 
 
 class ScopeWord(_Message, frozen=True):
-    """The state of a scope. `retry_in_s`: until the cooldown ends, or in a half-open scope until the current probe expires."""
+    """The state of a scope. `retry_in_s`: until the cooldown ends, or in a half-open scope until the current probe expires.
+    `is_healthy`: its window is full of successes, so that more of them change nothing."""
 
     scope: str
     generation: int
     state: BreakerState
     retry_in_s: float
+    is_healthy: bool = False
 
 
 class Reported(_Message, frozen=True):

@@ -277,6 +277,11 @@ class ScopedBreakers:
             retry_at_s = found.probe.expires_at_s
         return ScopeStatus(found.generation, BreakerState.HALF_OPEN, max(retry_at_s, now_s))
 
+    def is_healthy(self, scope: str) -> bool:
+        """Whether the window of a scope is full of successes. More of them change nothing."""
+        found = self._scopes.get(scope)
+        return found is not None and len(found.window.outcomes) == self.policy.window and not found.window.failures_by_run
+
     def standings(self, now_s: float) -> dict[str, tuple[ScopeStatus, int, int]]:
         """Every known scope: its state, and how many of its last outcomes failed, of how many."""
         windows = {scope: found.window for scope, found in self._scopes.items()}

@@ -102,6 +102,40 @@ async def test_a_closed_scope_is_decided_here_and_successes_alone_are_told_later
     assert shard.breakers.next_report_at(shard.now_s) is None
 
 
+async def test_a_healthy_scope_reports_one_success_and_is_not_written_until_something_fails(cluster: Cluster) -> None:
+    one, two = await shards(cluster)
+
+    async def succeed() -> int:
+        """How many of a hundred successes are reported."""
+        for _ in range(100):
+            one.end(one.leave(), "success")
+        cluster.clock.now_s += 0.1
+        sent = await one.report()
+        assert sent is not None
+        return len(sent.scopes[0].outcomes)
+
+    assert await succeed() == POLICY.window
+    while not cluster.store.writes:
+        await asyncio.sleep(0.01)
+    assert [await succeed() for _ in range(3)] == [1, 1, 1]
+    await asyncio.sleep(0.1)
+    assert cluster.store.writes == 1
+    two.fail()
+    await two.report()
+    assert [await succeed() for _ in range(3)] == [1, POLICY.window, 1], "the first answer says that the window has a failure"
+
+
+async def test_successes_that_were_not_reported_still_count_between_failures_here(cluster: Cluster) -> None:
+    (one,) = await shards(cluster, 1)
+    for _ in range(3 * POLICY.window):
+        one.fail(POLICY.failure_threshold - 1)
+        for _ in range(2 * POLICY.window):
+            one.end(one.leave(), "success")
+            cluster.clock.now_s += 0.01
+            await one.report()
+    assert one.state is CLOSED
+
+
 async def test_a_failure_is_told_at_once_with_the_successes_before_it_in_their_order(cluster: Cluster) -> None:
     (shard,) = await shards(cluster, 1)
     for outcome in ("success", "failure", "success", "failure"):
