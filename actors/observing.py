@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 import msgspec
 
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.telemetry.logs import JsonFormatter
-from agentraft_ray.telemetry.metrics import FIGURES, Distribution, Meter, Metric, collect, collecting
+from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
 
 __all__ = ["Observer", "Observing", "RayMeter"]
 
@@ -36,12 +36,6 @@ class Observing(msgspec.Struct, frozen=True):
     setup: str = ""
 
 
-class Reporting(Protocol):
-    """A meter whose figures are taken elsewhere now and then."""
-
-    def report(self) -> None: ...
-
-
 class Observer:
     """`figures` = the actor's own, read at every report. `make_meter` makes the meter of a deployment; without one nothing is counted."""
 
@@ -50,7 +44,7 @@ class Observer:
     ) -> None:
         self._what: Observing = decode(observing, Observing)
         self._figures = figures
-        self._make_meter = make_meter or _ray_meter
+        self._make_meter = make_meter or RayMeter
         self._meter: Meter | None = None
         self._shown = [metric for metric in FIGURES if self._what.role in metric.roles]
         self._has_begun = False
@@ -85,9 +79,8 @@ class Observer:
             value = figures.get(metric.figure)
             if isinstance(value, (int, float)):
                 meter.set(metric, value)
-        report = getattr(meter, "report", None)
-        if report is not None:
-            report()
+        if isinstance(meter, RayMeter):
+            meter.report()
 
 
 def _flush_providers() -> None:
@@ -113,39 +106,12 @@ def _log_as_json(actor: str) -> None:
     root.setLevel(min(root.level or logging.INFO, logging.INFO))
 
 
-def _ray_meter(deployment: str) -> Meter:
-
-    return RayMeter(deployment)
-
-
-_DEPLOYMENT = "deployment"
-_VALUES_MAX = 128  # that wait in one histogram
-
-
-class _RayDistribution(Distribution):
-    """A histogram whose values go to Ray in batches; Ray keeps the buckets."""
-
-    __slots__ = ("_observe", "_tags", "_values")
-
-    def __init__(self, metric: Metric, labels: tuple[str, ...], made: Any) -> None:
-        super().__init__(metric, labels)
-        self._observe = made.observe
-        self._tags = _tags(metric, labels)
-        self._values: list[float] = []
-
-    def observe(self, value: float) -> None:
-        self._values.append(value)
-        if len(self._values) >= _VALUES_MAX:
-            self.report()
-
-    def report(self) -> None:
-        values, self._values = self._values, []
-        for value in values:
-            self._observe(value, self._tags)
-
-
 class RayMeter(Meter):
-    """See `Meter`; `deployment` becomes a label of everything."""
+    """See `Meter`; `deployment` becomes a label of everything.
+
+    A histogram goes to Ray as gauges with the names of its series. Ray's own takes the values one by one, replays each of them in the
+    node's agent, and estimates their sum from the buckets (decision 0021).
+    """
 
     def __init__(self, deployment: str) -> None:
         super().__init__()
@@ -154,37 +120,24 @@ class RayMeter(Meter):
         self._reported: dict[tuple[str, tuple[str, ...]], float] = {}
 
     def report(self) -> None:
-        """Export the values of histograms and gauges, and the growth of counters."""
+        """Export histograms and gauges, and the growth of counters."""
         for distribution in list(self._distributions.values()):
-            assert isinstance(distribution, _RayDistribution)
-            distribution.report()
-        for key, series in self._series.items():
+            for name, tags, value in distribution.samples():
+                self._ray(name, distribution.metric, tags).set(value, tags=tags)
+        for key, series in list(self._series.items()):
             metric, value = series.metric, series.value
+            tags = dict(zip(metric.labels, series.labels, strict=True))
             if metric.kind == "gauge":
-                self._ray(metric).set(value, tags=_tags(metric, series.labels))
-                continue
-            grown = value - self._reported.get(key, 0.0)
-            if grown > 0:
+                self._ray(metric.name, metric, tags).set(value, tags=tags)
+            elif (grown := value - self._reported.get(key, 0.0)) > 0:
                 self._reported[key] = value
-                self._ray(metric).inc(grown, tags=_tags(metric, series.labels))
+                self._ray(metric.name, metric, tags).inc(grown, tags=tags)
 
-    def _new_distribution(self, metric: Metric, labels: tuple[str, ...]) -> Distribution:
-        return _RayDistribution(metric, labels, self._ray(metric))
-
-    def _ray(self, metric: Metric) -> Any:
-        made = self._made.get(metric.name)
+    def _ray(self, name: str, metric: Metric, labels: Iterable[str]) -> Any:
+        made = self._made.get(name)
         if made is None:
-            from ray.util import metrics as ray_metrics  # noqa: PLC0415 - commands load this file before they have told Ray its token
+            from ray.util.metrics import Counter, Gauge  # noqa: PLC0415 - commands load this file before they have told Ray its token
 
-            words: dict[str, Any] = {"description": metric.about, "tag_keys": (*metric.labels, _DEPLOYMENT)}
-            if metric.kind == "histogram":
-                made = ray_metrics.Histogram(metric.name, boundaries=list(metric.buckets), **words)
-            else:
-                made = (ray_metrics.Gauge if metric.kind == "gauge" else ray_metrics.Counter)(metric.name, **words)
-            made.set_default_tags({_DEPLOYMENT: self._deployment})
-            self._made[metric.name] = made
+            made = self._made[name] = (Counter if metric.kind == "counter" else Gauge)(name, metric.about, (*labels, "deployment"))
+            made.set_default_tags({"deployment": self._deployment})
         return made
-
-
-def _tags(metric: Metric, labels: tuple[str, ...]) -> dict[str, str]:
-    return dict(zip(metric.labels, labels, strict=True))

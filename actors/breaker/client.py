@@ -46,8 +46,8 @@ class Scope:
     """One scope as this coordinator sees it. `generation` is the actor's latest one; permits of other generations are void.
 
     `open_until_s` is None while the scope is closed. `successes` = those since the last failure here; more than a window of them never
-    matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the report that says why it was opened here: failures, or (`is_shut`) a service that
-    asked for a pause. It is open for at most `open_s_max`.
+    matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the report
+    that says why it was opened here: failures, or (`is_shut`) a service that asked for a pause. It is open for at most `open_s_max`.
     """
 
     __slots__ = (

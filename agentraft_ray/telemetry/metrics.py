@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import accumulate
 from typing import Final, Literal, TypeVar
 
 from agentraft_ray.errors import InvalidConfig
@@ -180,6 +181,16 @@ class Distribution:
         self.counts[bisect_left(self.metric.buckets, value)] += 1
         self.total += value
 
+    def samples(self) -> Iterator[tuple[str, dict[str, str], float]]:
+        """(name, labels, value) of its series in Prometheus: the cumulative buckets, the sum and the count."""
+        buckets, total, count = exported_names(self.metric, "")
+        labels = dict(zip(self.metric.labels, self.labels, strict=True))
+        below = list(accumulate(self.counts))
+        for bound, number in zip((*(f"{bound:g}" for bound in self.metric.buckets), "+Inf"), below, strict=True):
+            yield buckets, labels | {"le": bound}, number
+        yield total, labels, self.total
+        yield count, labels, below[-1]
+
 
 class Meter:
     """Counters, gauges and histograms of one process, for its event loop; other threads may read. Labels in the table's order.
@@ -197,7 +208,7 @@ class Meter:
 
     def distribution(self, metric: Metric, *labels: str) -> Distribution:
         """The series of a histogram; that of OTHER where there are too many."""
-        return self._found(self._distributions, metric, labels, self._new_distribution)
+        return self._found(self._distributions, metric, labels, Distribution)
 
     def add(self, metric: Metric, amount: float, *labels: str) -> None:
         """Count `amount` more."""
@@ -217,9 +228,6 @@ class Meter:
                 lines += [f"# HELP {name} {metric.about}", f"# TYPE {name} {metric.kind}", *series]
         return "\n".join(lines) + "\n" if lines else ""
 
-    def _new_distribution(self, metric: Metric, labels: tuple[str, ...]) -> Distribution:
-        return Distribution(metric, labels)
-
     def _found(
         self,
         known: dict[tuple[str, tuple[str, ...]], S],
@@ -235,9 +243,9 @@ class Meter:
         return found
 
     def _lines(self, metric: Metric, fixed: dict[str, str]) -> Iterator[str]:
-        for (name, labels), distribution in sorted(self._distributions.items()):
+        for (name, _), distribution in sorted(self._distributions.items()):
             if name == metric.name:
-                yield from _histogram(metric, {**fixed, **dict(zip(metric.labels, labels, strict=True))}, distribution)
+                yield from (f"{sample}{_labels(fixed | tags)} {value:.17g}" for sample, tags, value in distribution.samples())
         exported = exported_names(metric, "")[0]
         for (name, labels), series in sorted(self._series.items()):
             if name == metric.name:
@@ -275,16 +283,6 @@ def stop_collecting() -> None:
     """Collect no more; for tests."""
     global _meter  # noqa: PLW0603
     _meter = None
-
-
-def _histogram(metric: Metric, labels: dict[str, str], distribution: Distribution) -> Iterator[str]:
-    buckets, total, count = exported_names(metric, "")
-    running = 0
-    for bound, number in zip((*metric.buckets, float("inf")), distribution.counts, strict=True):
-        running += number
-        yield f"{buckets}{_labels(labels | {'le': '+Inf' if bound == float('inf') else f'{bound:g}'})} {running}"
-    yield f"{total}{_labels(labels)} {distribution.total:.17g}"
-    yield f"{count}{_labels(labels)} {running}"
 
 
 def _labels(labels: Mapping[str, str]) -> str:
