@@ -9,8 +9,6 @@ import zlib
 from collections import deque
 from collections.abc import Callable
 
-import msgspec
-
 from agentraft_ray.actors.breaker.messages import (
     Listen,
     OpenScope,
@@ -26,28 +24,20 @@ from agentraft_ray.actors.breaker.messages import (
 from agentraft_ray.actors.rpc.lines import Peer
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, ScopeStatus
+from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 
-__all__ = ["ClusterBreakers", "CoordinatorBreakers", "LocalPermit"]
-
-
-class LocalPermit(msgspec.Struct, frozen=True, gc=False):
-    """Permit for one attempt in a closed scope, issued by the coordinator itself. Its outcome counts only in `generation`."""
-
-    scope: str
-    generation: int
-    attempt_id: str
-    run_id: str
+__all__ = ["ClusterBreakers", "CoordinatorBreakers"]
 
 
 class Scope:
     """One scope as this coordinator sees it. `generation` is the actor's latest one; permits of other generations are void.
 
     `open_until_s` is None while the scope is closed. `successes` = those since the last failure here; more than a window of them never
-    matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the report
-    that says why it was opened here: failures, or (`is_shut`) a service that asked for a pause. It is open for at most `open_s_max`.
+    matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the
+    report that says why it was opened here: failures, or (`is_shut`) a service that asked for a pause. It is open for at most
+    `open_s_max`.
     """
 
     __slots__ = (

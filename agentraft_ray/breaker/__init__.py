@@ -1,7 +1,7 @@
 """Circuit breakers: the plain one, and the scoped one that many runs share. State machines only, no I/O."""
 
 from agentraft_ray.breaker.plain import BreakerState, CircuitBreaker
-from agentraft_ray.breaker.scoped import BreakerPolicy, Denied, Outcome, Permit, ScopedBreakers, ScopeStatus, provider_policy
+from agentraft_ray.breaker.scoped import BreakerPolicy, Denied, LocalPermit, Outcome, Permit, ScopedBreakers, ScopeStatus, provider_policy
 from agentraft_ray.limits import RetryPolicy
 
 __all__ = [
@@ -9,6 +9,7 @@ __all__ = [
     "BreakerState",
     "CircuitBreaker",
     "Denied",
+    "LocalPermit",
     "Outcome",
     "Permit",
     "RetryPolicy",

@@ -15,7 +15,7 @@ from agentraft_ray.breaker.plain import BreakerState
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import ProviderLimits
 
-__all__ = ["BreakerPolicy", "Denied", "Outcome", "Permit", "ScopeStatus", "ScopedBreakers", "provider_policy"]
+__all__ = ["BreakerPolicy", "Denied", "LocalPermit", "Outcome", "Permit", "ScopeStatus", "ScopedBreakers", "provider_policy"]
 
 Outcome = Literal["success", "failure", "error", "released"]
 """How the work under a permit ended. "error" (the code broke) and "released" say nothing about a scope; the plain breaker counts errors."""
@@ -83,6 +83,15 @@ class Permit(msgspec.Struct, frozen=True, gc=False):
     expires_at_s: float
     probe: bool
     number: int
+
+
+class LocalPermit(msgspec.Struct, frozen=True, gc=False):
+    """Permit for one attempt in a closed scope, of which the breakers keep no record. Its outcome counts by `observe`, in `generation`."""
+
+    scope: str
+    generation: int
+    attempt_id: str
+    run_id: str
 
 
 class Denied(msgspec.Struct, frozen=True, gc=False):
@@ -219,6 +228,11 @@ class ScopedBreakers:
         permit = self._issue(found, scope, attempt_id, owner, now_s + self.policy.permit_ttl_s, probe=False)
         found.granted[attempt_id] = (permit, run_id)
         return permit
+
+    def closed_generation(self, scope: str) -> int | None:
+        """The generation of a closed scope, for a `LocalPermit`; None for one that is open or half-open."""
+        found = self._scopes.get(scope) or self._open_scope(scope)
+        return found.generation if found.tripped_at_s is None else None
 
     def settle(self, permit: Permit, outcome: Outcome, now_s: float) -> BreakerState | None:
         """Report how the work under `permit` ended; "released" and "error" free it and count nothing.

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any
 from weakref import WeakValueDictionary
 
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, CircuitBreaker, Permit, ScopedBreakers, ScopeStatus
+from agentraft_ray.breaker import BreakerPolicy, BreakerState, CircuitBreaker, LocalPermit, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Checkpoint, CheckpointStore, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
@@ -82,6 +82,9 @@ class LocalBreakers:
                     self._plain.check()
                 except CircuitBreakerOpen as refused:
                     return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
+            generation = self._scoped.closed_generation(command.scope)
+            if generation is not None:
+                return PermitGranted(command.call, LocalPermit(command.scope, generation, command.attempt_id, run_id))
             answer = self._scoped.acquire(command.scope, command.attempt_id, command.call.token.owner, run_id, now)
             if isinstance(answer, Permit):
                 return PermitGranted(command.call, answer, answer.probe)
@@ -97,7 +100,10 @@ class LocalBreakers:
     def settle(self, permit: Any, outcome: Any) -> None:
         """Count how an attempt ended."""
         with self._turn:
-            self._scoped.settle(permit, outcome, time.time())
+            if type(permit) is not LocalPermit:
+                self._scoped.settle(permit, outcome, time.time())
+            elif outcome == "failure" or (outcome == "success" and not self._scoped.is_healthy(permit.scope)):
+                self._scoped.observe(permit.scope, permit.generation, permit.attempt_id, permit.run_id, outcome == "failure", time.time())
             if self._plain is not None and outcome == "success":
                 self._plain.record_success()
             elif self._plain is not None and outcome in {"failure", "error"}:

@@ -9,11 +9,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from agentraft_ray.actors.breaker.client import CoordinatorBreakers, LocalPermit
+from agentraft_ray.actors.breaker.client import CoordinatorBreakers
 from agentraft_ray.actors.breaker.messages import BreakerSettings, ProbeAnswers, Report
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit
+from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Permit
 from agentraft_ray.protocol.messages import PermitDenied, PermitGranted
 from tests.actors.breaker_cluster import POLICY, SCOPE, ActorPeer, Cluster, command
 
