@@ -25,8 +25,8 @@ from agentraft_ray.protocol.records import Payload, TaskRecord
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.providers.rate_limiter import EndpointGuard
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions, task_copy
-from agentraft_ray.runtime.outputs import History, LoggedOutputs
+from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions
+from agentraft_ray.runtime.outputs import History, LoggedOutputs, task_copy
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault

@@ -19,6 +19,7 @@ from agentraft_ray.protocol.messages import (
     SpeculationReturned,
     StepAsked,
     StepCalled,
+    StepJudged,
     StepRaised,
     StepReturned,
     WorkerLost,
@@ -355,7 +356,7 @@ def _forget_calls(run: Run, attempt: Attempt, cause: FailureCause, given: bytes)
 # --- back from a worker ----------------------------------------------------------------------------------------------------------
 
 
-def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
+def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> None:
     run.close_call(attempt, event.call.number)
     attempt.cost = attempt.cost + event.cost
     if attempt.speculation:
@@ -364,7 +365,7 @@ def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
         outage.ended(run, attempt)
     if attempt.votes is None:
         attempt.payload = run.state.payload_of(event.data)
-        verification.judge(run, attempt)
+        verification.judge(run, attempt, event.result if type(event) is StepJudged else None)
         return
     attempt.votes.setdefault(digest(event.data), []).append(event.data)
     _count_votes(run, attempt)
@@ -480,6 +481,8 @@ def fail_attempt(
     given: bytes = b"",
 ) -> None:
     """End an attempt that has no output. The step is tried again while it has retries."""
+    if attempt.votes is not None and attempt.calls and run.policies.budget is not None:  # the cost of samples that still run is unknown
+        run.book_late(given_up=tuple((attempt.step, attempt.number, sample) for sample in attempt.calls.values()))
     run.close(attempt, "error")
     if run.state.calls and away is None:
         _forget_calls(run, attempt, cause, given)

@@ -177,6 +177,11 @@ class RunMachine(Run):
         """Whether the answer to `call` still matters. An abandoned call need not even begin."""
         return call.token == self.token and call.number in self._calls
 
+    def takes_verdict_with(self, call: Call) -> bool:
+        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes or speculation."""
+        attempt = self._calls.get(call.number) if call.token == self.token else None
+        return attempt is not None and attempt.votes is None and not attempt.speculation and attempt.step not in self.state.histories
+
     def permits(self) -> list[object]:
         """Permits of the breaker that are held now; a host that drops the machine gives them back."""
         own = [permit for attempt in self.attempts.values() for permit in (attempt.permit, attempt.probe)]

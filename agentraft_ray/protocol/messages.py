@@ -33,6 +33,7 @@ __all__ = [
     "SpeculationReturned",
     "StepAsked",
     "StepCalled",
+    "StepJudged",
     "StepRaised",
     "StepReturned",
     "StepSamples",
@@ -61,6 +62,18 @@ class StepReturned(_Event, frozen=True):
     call: Call
     data: bytes
     cost: Cost = FREE
+
+
+class StepJudged(_Event, frozen=True):
+    """`StepReturned` and the verdict about its output in one, from a host whose rules take no time. See `RunMachine.takes_verdict_with`.
+
+    Only the owner of a run makes one: it is no message that a worker can send.
+    """
+
+    call: Call
+    data: bytes
+    cost: Cost
+    result: VerificationResult
 
 
 class StepSamples(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -216,6 +229,7 @@ class Tick(_Event, frozen=True):
 
 AnyEvent = (
     StepReturned
+    | StepJudged
     | SpeculationReturned
     | StepRaised
     | StepCalled

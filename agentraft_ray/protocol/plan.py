@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.identity import digest, digest_of_parts
 from agentraft_ray.limits import OnOpen, Undecided
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
 __all__ = ["BudgetSpec", "Plan", "PlanSpec", "Policies", "StepSpec", "essence_of", "fingerprint_of", "first_fingerprint_of", "plan_of"]
 
@@ -64,6 +64,11 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     version: str = ""
     output_schema: str = ""
     ahead: bool = False  # its worker may continue with it after the step before, on an output that is not committed yet
+
+    def asks_a_person(self, approval: str) -> bool:
+        """Whether a person must approve an output whose certificate has this `approval`. Where a function decides about that, only its
+        plain no spares the person."""
+        return self.needs_approval is True or (self.needs_approval == "by_output" and approval != APPROVAL_NOT_NEEDED)
 
 
 class Policies(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec, StepSpec
-from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, FREE, Cost
+from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec
+from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
     "AttemptFailed",
@@ -109,10 +109,6 @@ class Certificate(_Value, frozen=True):
     @property
     def passed(self) -> bool:
         return self.kind == "pass"
-
-    def needs_approval(self, spec: StepSpec) -> bool:
-        """Whether a person must approve the output. Where a function decides about that, only its plain no spares the person."""
-        return spec.needs_approval is True or (spec.needs_approval == "by_output" and self.approval != APPROVAL_NOT_NEEDED)
 
 
 class TaskRecord(_Value, frozen=True):
@@ -409,7 +405,7 @@ class CostBooked(_Record, frozen=True, tag="booked.1"):
     """Costs outside of any other record: late replies, attempts that were closed in progress, verifiers that failed.
 
     `settles` = (step, attempt) of discarded speculative outputs: this is their whole cost, nothing stays reserved for them.
-    `given_up` = (step, attempt, sample) of samples that took too long: their reservation stays charged.
+    `given_up` = (step, attempt, sample) of samples that are no longer awaited: their reservation stays charged.
     `unmade` = those that found a service unavailable: nothing stays reserved for them, and they do not count as attempts.
     """
 

@@ -344,7 +344,7 @@ class RunState:
         if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
             self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
         spec = self.plan.step(step)
-        if (certificate.needs_approval(spec) and not approved) or (
+        if (spec.asks_a_person(certificate.approval) and not approved) or (
             spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
         ):
             self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")

@@ -35,8 +35,8 @@ HUMAN = "human:"
 """Prefix of the verifier's name where a person refused an output."""
 
 
-def judge(run: Run, attempt: Attempt) -> None:
-    """Ask for a verdict; about an output that was rejected before, another mechanism than the one that rejected it."""
+def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -> None:
+    """Ask for a verdict, unless one is `given`. About an output that was rejected before, ask another mechanism than the one that did."""
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest) if run.state.histories else ()
     if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
@@ -45,6 +45,9 @@ def judge(run: Run, attempt: Attempt) -> None:
     attempt.opinion = before[0].certificate.verifier if before else ""
     if run.listening:
         run.announce("step_verifying", attempt.step, attempt.number)
+    if given is not None and not before:
+        _take_verdict(run, attempt, given)
+        return
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = JUDGING, run.now + timeout_s
     run.command(
@@ -84,30 +87,29 @@ def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
 def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     """Process a verdict, and then those about speculative outputs after it, in order, for as long as each step commits."""
     run.close_call(attempt, event.call.number)
-    verdict = event.verdict
+    result, seconds = event.result, event.seconds
     if attempt.speculation:
         speculation.note_verdicts(attempt, event)
     while attempt.speculation:
         following = attempt.speculation[0].step
-        _take_verdict(run, attempt, verdict)
+        _take_verdict(run, attempt, result, seconds)
         promoted = run.attempts.get(following)
         if promoted is None or promoted.verdict is None:
             return
-        attempt, verdict, promoted.verdict = promoted, promoted.verdict, None
-    _take_verdict(run, attempt, verdict)
+        attempt, result, seconds, promoted.verdict = promoted, promoted.verdict.result, promoted.verdict.seconds, None
+    _take_verdict(run, attempt, result, seconds)
 
 
-def _take_verdict(run: Run, attempt: Attempt, verdict: Verdict) -> None:
-    result = verdict.result
+def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None, seconds: float = 0.0) -> None:
     if result is None:  # no other mechanism for the repeated output
         _settle_repeat(run, attempt)
         return
-    if verdict.seconds or result.cost is not FREE:
-        attempt.cost = attempt.cost + verdict.cost
+    if seconds or result.cost is not FREE:
+        attempt.cost = attempt.cost + Verdict(result, seconds).cost
     match result.kind:
         case kind if kind is _PASS:
             certificate = _certify_attempt(run, attempt, result)
-            if certificate.needs_approval(attempt.spec):
+            if attempt.spec.asks_a_person(certificate.approval):
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)

@@ -9,16 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray.checkpoint.base import Answer, RunStore
-from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher
-from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CallStands, Ready
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.logs import Acknowledged
-from agentraft_ray.runtime.outputs import RunOutputs
+from agentraft_ray.runtime.outputs import RunOutputs, task_copy
 from agentraft_ray.runtime.results import Commits
 from agentraft_ray.telemetry.tracing import RunTrace
 
@@ -44,6 +42,7 @@ class ActiveRun:
         "is_draining",
         "is_gone",
         "machine",
+        "needs_verifier",
         "outputs",
         "ready",
         "recording",
@@ -68,11 +67,12 @@ class ActiveRun:
         self.run_id = state.run_id
         self.hosted = hosted
         self.state = state
-        self.task = Task(state.task.goal, decode_output(state.task.inputs), state.task.id)  # for rules of this process alone
+        self.task = task_copy(state.task)  # for rules of this process alone
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
         self.commits: Commits | None = None  # for hosts that make its result
+        self.needs_verifier: bytes | None = None  # an output about which rules had no instant verdict
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
         self.recording: dict[int, asyncio.Future[CallStands | None]] | None = None

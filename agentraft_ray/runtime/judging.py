@@ -10,23 +10,22 @@ from functools import partial
 from typing import Any
 
 from agentraft_ray.blocking import in_thread
-from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Step, Task
+from agentraft_ray.pipeline import Step
 from agentraft_ray.protocol.messages import Verdict, VerdictReturned, Verify
 from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import Payload, TaskRecord, is_for_people
+from agentraft_ray.protocol.records import Payload, is_for_people
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
-from agentraft_ray.runtime.outputs import History, RunOutputs
+from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
 from agentraft_ray.runtime.steps import ends_us
 from agentraft_ray.taxonomy import APPROVAL_NEEDED, APPROVAL_NOT_NEEDED, FREE, Allowance, Cost, VerificationResult
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
 
-__all__ = ["RunningVerdict", "follow", "judge", "opinions", "task_copy", "waits_long"]
+__all__ = ["RunningVerdict", "follow", "judge", "opinions", "waits_long"]
 
 _ANSWER_S_MAX = 10.0
 
@@ -208,8 +207,3 @@ def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:
         return False
     waited_s = time.time() - state.parked_at
     return wait_s > limits.verifier_wait_s or waited_s > state.plan.policies.outage_s
-
-
-def task_copy(task: TaskRecord) -> Task:
-    """The task as one reader may have it: changes of its inputs stay there."""
-    return Task(task.goal, decode_output(task.inputs), task.id)

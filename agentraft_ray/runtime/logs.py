@@ -42,7 +42,6 @@ from agentraft_ray.protocol.records import (
     encode_record,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.telemetry.tracing import current_trace, traced, tracing
 
 __all__ = [
@@ -84,9 +83,7 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
     """The task as its log holds it. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for values that a log cannot hold."""
     if not isinstance(task.goal, str) or not isinstance(task.id, str):
         raise InvalidConfig(f"a task's goal and id are text, not {task.goal!r:.100} and {task.id!r:.100}")
-    for field, text in (("goal", task.goal), ("id", task.id)):
-        if plain_text(text) != text:
-            raise OutputNotEncodable(f"task {task.id!r}: its {field} holds a lone surrogate, which is no text", field=field)
+    goal, task_id = _text_of(task, "goal"), _text_of(task, "id")
     try:
         inputs = encode_output(task.inputs, TASK_INPUTS)
     except OutputNotEncodable as error:
@@ -99,7 +96,15 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
             size_bytes=len(inputs),
             limit_bytes=limits.payload_bytes_max,
         )
-    return TaskRecord(plain_text(task.goal), inputs, plain_text(task.id))
+    return TaskRecord(goal, inputs, task_id)
+
+
+def _text_of(task: Task, field: str) -> str:
+    """A text of a task as a plain `str`, also where it is of a subclass."""
+    try:
+        return str.encode(getattr(task, field)).decode()
+    except UnicodeEncodeError:
+        raise OutputNotEncodable(f"task {task.id!r}: its {field} holds a lone surrogate, which is no text", field=field) from None
 
 
 def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:

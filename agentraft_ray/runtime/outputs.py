@@ -16,15 +16,31 @@ from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted, OutputMismatch, StoreUnavailable
 from agentraft_ray.identity import chain
+from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import CallRecorded, Payload, RunAdmitted, StepCommitted, TaskRecord, decode_record
 from agentraft_ray.protocol.state import RunState
 
-__all__ = ["AncestorOutputs", "CommittedOutputs", "History", "LoggedOutputs", "LoggedRuns", "PastType", "RunOutputs", "types_in_log"]
+__all__ = [
+    "AncestorOutputs",
+    "CommittedOutputs",
+    "History",
+    "LoggedOutputs",
+    "LoggedRuns",
+    "PastType",
+    "RunOutputs",
+    "task_copy",
+    "types_in_log",
+]
 
 _UNREAD: Any = object()
 _STORE_PAUSE_S = 0.5
 _ENTRY_BYTES = 250  # what keeping an output takes besides its bytes; small outputs would otherwise cost many times the limit
+
+
+def task_copy(task: TaskRecord) -> Task:
+    """The task as one reader may have it: changes of its inputs stay there."""
+    return Task(task.goal, decode_output(task.inputs), task.id)
 
 
 class PastType:

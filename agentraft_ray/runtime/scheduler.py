@@ -33,6 +33,7 @@ from agentraft_ray.protocol.messages import (
     ShutScope,
     SpeculationReturned,
     StepCalled,
+    StepJudged,
     StepRaised,
     StepReturned,
     Tick,
@@ -43,6 +44,7 @@ from agentraft_ray.protocol.messages import (
 from agentraft_ray.protocol.records import RunParked
 from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.commands import cancel_children, command_event
+from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.executor import Executor
 from agentraft_ray.runtime.judging import follow, waits_long
 from agentraft_ray.runtime.logs import RunLogs, append_entry
@@ -75,6 +77,17 @@ def _instant_verdict(
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else hosted.checked(verdict)
+
+
+def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudged | None:
+    """The output of a step with its verdict, where rules give one at once. A trace shows the `Verify` that this would save."""
+    if run.trace is not None or not run.machine.takes_verdict_with(event.call):
+        return None
+    verdict = _instant_verdict(run, step, 0, event.data, {}, run.machine.policies.verifier_timeout_s)
+    if verdict is None:
+        run.needs_verifier = event.data
+        return None
+    return StepJudged(event.call, event.data, event.cost, _counted(run.hosted, step, verdict))
 
 
 def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
@@ -119,7 +132,7 @@ class Scheduler(Generic[R]):
         # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
-        self._verdicts: list[tuple[R, VerdictReturned, int]] = []  # of rules, for the next round of `advance`
+        self._verdicts: list[tuple[R, StepJudged | VerdictReturned]] = []  # of rules, for the next round of `advance`
         self._recorded = 0
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
@@ -168,6 +181,7 @@ class Scheduler(Generic[R]):
 
     def release(self, run: R) -> None:
         """Release one run: its work is stopped, and its log says that it waits for an owner."""
+        self._feed_verdicts()  # what has returned is no longer among the executor's open calls, whose cost is booked
         now = self.clock()
         try:
             self._drain(run, now)
@@ -214,6 +228,9 @@ class Scheduler(Generic[R]):
         try:
             if type(event) is StepReturned or type(event) is SpeculationReturned:
                 hosted.answered.add(step % hosted.plan.width)
+                if type(event) is StepReturned and (judged := _judged_at_once(run, step, event)) is not None:
+                    self._verdicts.append((run, judged))
+                    return
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and step % hosted.plan.width in hosted.answered:
@@ -222,6 +239,18 @@ class Scheduler(Generic[R]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
         self._due[run] = None
+
+    def _feed_verdicts(self) -> None:
+        """Give the machines the verdicts of rules."""
+        verdicts, self._verdicts = self._verdicts, []
+        now = self.clock()
+        for run, event in verdicts:
+            if not run.is_gone:
+                try:
+                    run.machine.feed(event, now)
+                except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                    self._broke(run, error)
+                self._due[run] = None
 
     def record(self, run: R, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
         """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
@@ -328,13 +357,11 @@ class Scheduler(Generic[R]):
     def advance(self) -> None:
         """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
 
-        All runs take each stage together: their permits, their verdicts, their appends.
+        All runs take each stage together: their permits, their verdicts, their appends. One loop over all stages took a sixth longer.
         """
         while self._due or self._verdicts:
             if self._verdicts:
-                verdicts, self._verdicts = self._verdicts, []
-                for run, event, step in verdicts:
-                    self.feed(run, event, step)
+                self._feed_verdicts()
             due, self._due = self._due, {}
             for run in due:
                 if run.ready is not None or run.is_gone:
@@ -421,33 +448,40 @@ class Scheduler(Generic[R]):
         if not run.machine.waits_for(command.call):
             return
         data = None if command.output is None or command.previous else command.output.data  # a long output may be in the store only
+        if data is run.needs_verifier:
+            data = run.needs_verifier = None
         if data is None or (verdict := _instant_verdict(run, command.step, command.attempt, data, {}, command.timeout_s)) is None:
             self.executor.verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)
         speculative = tuple(_instant_speculative_verdicts(run, command, data)) if command.ahead and verdict.passed else ()
-        self._verdicts.append((run, VerdictReturned(command.call, verdict, 0.0, speculative), command.step))
+        self._verdicts.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict, 0.0, speculative))))
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
-    """Trace and count a verdict. For a verifier that is unavailable, the returned event says whether it has ever worked here."""
-    hosted, result = run.hosted, event.result
+    """Trace and count the verdicts of an event; see `_counted`."""
+    hosted = run.hosted
     if run.trace is not None:
         run.trace.judged(event)
+    if hosted.counter is not None and event.ahead:
+        for following, verdict in zip(hosted.plan.followers(step), event.ahead, strict=False):
+            hosted.counter.judged(following, verdict.result)
+    result = None if event.result is None else _counted(hosted, step, event.result)
+    return event if result is event.result else msgspec.structs.replace(event, result=result)
+
+
+def _counted(hosted: HostedPipeline, step: int, result: VerificationResult) -> VerificationResult:
+    """Count a verdict. For a verifier that is unavailable, the returned one says whether it has ever worked here."""
     if hosted.counter is not None:
         hosted.counter.judged(step, result)
-        if event.ahead:
-            for following, verdict in zip(hosted.plan.followers(step), event.ahead, strict=False):
-                hosted.counter.judged(following, verdict.result)
     place = ~(step % hosted.plan.width)
     if place not in hosted.answered:
-        if result is None or result.kind is not VerdictKind.FAULT:
+        if result.kind is not VerdictKind.FAULT:
             hosted.answered.add(place)
-    elif result is not None and result.failure is not None:
-        failure = msgspec.structs.replace(result.failure, has_answered=True)
-        return msgspec.structs.replace(event, result=replace(result, failure=failure))
-    return event
+    elif result.failure is not None:
+        return replace(result, failure=msgspec.structs.replace(result.failure, has_answered=True))
+    return result
 
 
 def _nothing(*_: object) -> None:

@@ -235,7 +235,7 @@ class RulesVerifier(Verifier):
         self._max_length = max_length
         self._keywords = tuple((keyword, keyword.casefold()) for keyword in keywords)
         self._forbid_errors = forbid_error_signatures
-        self._measures_data = min_length > 1 or max_length is not None or bool(keywords)
+        self._has_limits = min_length > 1 or max_length is not None or bool(keywords)
 
     @settable
     def name(self) -> str:
@@ -264,19 +264,15 @@ class RulesVerifier(Verifier):
         found = failure_in(request) if self._forbid_errors and not isinstance(output, (bool, int, float)) else None
         if found is not None:
             return self._reject(f"the output is {found}", "The output reports a failure instead of a result.")
-        if isinstance(output, str):
-            return self._judge_length(output) or self._judge_keywords(output) or self._pass
-        return self._judge_data(output) or self._pass
+        return (self._judge_content(output) if self._has_limits else None) or self._pass
 
     def uses_model(self, criticality: Criticality) -> bool:
         return False
 
-    def _judge_data(self, output: Any) -> VerificationResult | None:
+    def _judge_content(self, output: Any) -> VerificationResult | None:
         if isinstance(output, (bool, int, float)):
-            return self._judge_keywords(str(output)) if self._keywords else None
-        if not self._measures_data:
-            return None
-        text = render(output)
+            return self._judge_keywords(str(output))
+        text = output if isinstance(output, str) else render(output)
         return self._judge_length(text) or self._judge_keywords(text)
 
     def _judge_length(self, text: str) -> VerificationResult | None:

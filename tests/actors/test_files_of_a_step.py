@@ -13,7 +13,7 @@ import pytest
 from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from tests.actors.local_cluster import LocalCluster
 
-IN_ONE_PROCESS, ON_A_CLUSTER = 35, 55  # today; lower them when files merge
+IN_ONE_PROCESS, ON_A_CLUSTER = 31, 52  # today; lower them when files merge
 
 
 async def greet(ctx: StepContext) -> str:
@@ -39,7 +39,7 @@ def traced() -> Iterator[set[str]]:
 async def files_of(run: Callable[[str], Awaitable[RunResult]]) -> set[str]:
     """What each of some runs passes: without set-up, heartbeats and reports, which do not come with a step."""
     seen = []
-    for number in range(6):
+    for number in range(30):
         with traced() as files:
             assert (await run(f"run{number}")).success
         seen.append(files)

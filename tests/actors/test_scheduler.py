@@ -6,21 +6,25 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, Verifier
+import msgspec
+import pytest
+
+from agentraft_ray import Pipeline, RulesVerifier, Step, Verifier, VerifyInput
 from agentraft_ray.actors.pipelines import LiveRun
 from agentraft_ray.actors.remote_executor import RemoteExecutor
-from agentraft_ray.actors.rpc.messages import Answered
+from agentraft_ray.actors.rpc.messages import Answered, decode, encode
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted, StepReturned
+from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted, StepJudged, StepReturned
 from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.scheduler import Scheduler
+from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors.hosted import TASK, Damaged
 
@@ -50,19 +54,15 @@ class Breakers:
         self.settled.append((permit, outcome))
 
 
-class Hosted:
-    """A program without a definition."""
+class Hosted(HostedPipeline):
+    """A pipeline without a definition."""
 
     def __init__(self, verifier: Verifier | None = None) -> None:
         pipeline = Pipeline([Step("a", lambda ctx: "x")])
-        self.compiled = compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park"))
-        self.plan = self.compiled.plan
-        self.fingerprint = self.identity = self.plan.fingerprint
+        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park")))
         self.groups = ("",)
         self.seconds = [1.0]
         self.breakers = Breakers()
-        self.counter = None
-        self.answered: set[int] = set()
 
 
 def run(hosted: Hosted, run_id: str) -> LiveRun:
@@ -119,6 +119,43 @@ def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None
     scheduler.executor.lost(workers.sent[:1])
     assert len(workers.sent) == 1
     assert not scheduler.executor._open
+
+
+def with_an_output(hosted: Hosted, judges: Requests) -> tuple[Scheduler[LiveRun], LiveRun]:
+    """A run whose step has returned for 7 tokens. The scheduler has not advanced since."""
+    workers = Requests()
+    scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
+    scheduler.executor.on_answer = scheduler.feed
+    scheduler.adopt(live)
+    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
+    (request,) = workers.sent
+    scheduler.executor.replied([Answered(request.ticket, StepReturned(request.command.call, encode_output("Done."), Cost(7)))])
+    return scheduler, live
+
+
+def test_an_output_that_rules_have_passed_is_committed_also_if_its_run_is_released_at_once() -> None:
+    scheduler, live = with_an_output(Hosted(), Requests())
+    scheduler.release(live)
+    assert (live.state.committed, live.state.cost.tokens) == (1, 7)
+
+
+def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -> None:
+    asked = []
+
+    class Undecided(RulesVerifier):
+        def verify_now(self, request: VerifyInput) -> Any:
+            asked.append(request.output)
+
+    judges = Requests()
+    scheduler, live = with_an_output(Hosted(Undecided()), judges)
+    scheduler.advance()
+    assert (asked, len(judges.sent), live.state.committed) == (["Done."], 1, 0)
+
+
+def test_a_worker_cannot_send_a_verdict_with_its_output() -> None:
+    judged = StepJudged(Call(OwnerToken(1, "owner"), 1), encode_output("Done."), Cost(), VerificationResult.ok())
+    with pytest.raises(msgspec.ValidationError, match="StepJudged"):
+        decode(encode(Answered(1, judged)), Answered)
 
 
 def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: float) -> None:

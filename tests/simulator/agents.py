@@ -140,7 +140,7 @@ class Agent:
             self.world.begin(act.id.decode())
             self._wait_for(act)
         elif act.kind == "question" and stands.answer is None:
-            self.new.is_away = True  # it is no attempt of its own
+            self.new.is_away = self.new.has_asked = True  # it is no attempt of its own
             services.post(self.host, self.run, StepAsked(self.command.call, Cost(self.new.tokens)))
         else:
             log = self.world.checkers.logs[self.run]

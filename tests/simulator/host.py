@@ -20,6 +20,7 @@ from agentraft_ray.protocol.messages import (
     Ready,
     ReleasePermit,
     RunStep,
+    StepReturned,
     Tick,
 )
 from agentraft_ray.protocol.records import CommandTaken, OwnerClaimed, RunParked, Wait, decode_record, encode_record
@@ -257,7 +258,9 @@ class Host:
     def receive(self, run: str, event: AnyEvent) -> None:
         """A reply came in, perhaps to an earlier epoch of this run or of this process; the machine tells."""
         owned = self.runs.get(run)
-        if owned is not None:
+        if owned is not None and self.world.has_rules and isinstance(event, StepReturned) and owned.machine.takes_verdict_with(event.call):
+            event = self.io.judged_at_once(owned, event)
+        if owned is not None and self.runs.get(run) is owned:
             self.feed(owned, event)
 
     def _pump(self, owned: OwnedRun) -> None:

@@ -368,7 +368,10 @@ def repeats_have_an_end(log: LogModel, new: Execution, tally: Tally) -> Iterator
     all_of_mine = [one for one in tally.executed(log.run) if one.token == new.token]
     mine = [one for one in all_of_mine if not one.is_away]
     away = sum(one.is_away and (one.step, one.attempt) == (new.step, new.attempt) for one in all_of_mine)
-    again = sum((one.step, one.attempt, one.sample, one.ahead) == (new.step, new.attempt, new.sample, new.ahead) for one in mine)
+    again = 0
+    for one in all_of_mine:
+        if (one.step, one.attempt, one.sample, one.ahead) == (new.step, new.attempt, new.sample, new.ahead):
+            again = 0 if one.has_asked else again + (not one.is_away)  # the answer of a person starts the step anew
     if new.ahead:
         roots = sum(not one.ahead and one.sample == 0 and one.step != new.step for one in mine)
         if again >= roots:

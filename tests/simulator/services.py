@@ -246,6 +246,16 @@ class Services:
         if not world.chance("verdict_lost"):
             world.after(world.rng.uniform(0.05, 2.0), self._judge, host, owned.run, command, asked)
 
+    def verify_now(self, host: Host, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult:
+        """A first verdict that takes no time, and cannot be lost."""
+        self._asked[run, command.call] = []
+        result = self._signed(self._judgement(host, command, run, command.step, command.attempt, inputs, data, ""), data, run)
+        del self._asked[run, command.call]
+        assert result is not None
+        self.world.seen["judged at once"] += 1
+        self.world.note("judged at once", run, command.call, command.step, result.kind)
+        return result
+
     def _judgement(
         self, host: Host, command: Verify, run: str, step: int, attempt: int, inputs: Sequence[bytes], data: bytes, previous: str
     ) -> Judgement:
@@ -270,19 +280,17 @@ class Services:
         )
 
     def _judge(self, host: Host, run: str, command: Verify, asked: Sequence[tuple[Judgement, bytes]]) -> None:
-        results = []
-        for judgement, data in asked:
-            result = self._verdict(judgement, data, run)
-            results.append(result)
-            if result is not None:
-                judgement.kind = result.kind.value if result.kind else ""
-                judgement.verifier, judgement.error_type, judgement.confidence = (
-                    result.verifier,
-                    result.error_type.value,
-                    result.confidence,
-                )
-                self.world.tally.judgements[judgement.id] = judgement
+        results = [self._signed(judgement, data, run) for judgement, data in asked]
         self.post(host, run, VerdictReturned(command.call, results[0], ahead=tuple(map(Verdict, results[1:]))))
+
+    def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
+        """A verdict, written down."""
+        result = self._verdict(judgement, data, run)
+        if result is not None:
+            judgement.kind = result.kind.value if result.kind else ""
+            judgement.verifier, judgement.error_type, judgement.confidence = result.verifier, result.error_type.value, result.confidence
+            self.world.tally.judgements[judgement.id] = judgement
+        return result
 
     def _verdict(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
         world, rng = self.world, self.world.rng

@@ -28,7 +28,7 @@ class Execution:
 
     `ahead` = how many steps lay between it and the one that its worker was asked to run, which stands open in the log; `began_at` =
     records in the log then. `is_unasked` = its worker went on to it by itself, some time after it was asked. `is_told` = its owner
-    has heard what it cost. `is_away` = what it needs was away, so that it did nothing.
+    has heard what it cost. `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait for people.
     """
 
     run: str
@@ -47,6 +47,7 @@ class Execution:
     output: bytes | None = None
     running: bool = True
     is_away: bool = False
+    has_asked: bool = False
 
 
 @dataclass(slots=True)

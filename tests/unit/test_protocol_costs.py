@@ -169,6 +169,14 @@ def test_what_is_set_aside_for_a_sample_that_took_too_long_stays_charged() -> No
     assert fold(RUN, run.log) == state
 
 
+@pytest.mark.parametrize("cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT])
+def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(cause: FailureCause) -> None:
+    run = ScriptedRun(policies(tokens=100, reserve=(10, 0.0, 0.0)), first=StepSpec("first", (), ahead_by=3, samples_max=9))
+    run.feed(StepRaised(run._next(RunStep).call, cause, "it broke for good", Cost(4), final=True))
+    assert run.machine.state.finished is not None
+    assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
+
+
 def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_a_budget_it_is_a_fault() -> None:
     short = VerificationResult.fault("dear", verifier="v1", cost=Cost(20), short_of="tokens")
     run = ScriptedRun(policies(tokens=100), only=None).returns("one", tokens=50).answers(short)
