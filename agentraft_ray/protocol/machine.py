@@ -178,8 +178,9 @@ class RunMachine(Run):
         return call.token == self.token and call.number in self._calls
 
     def takes_verdict_with(self, call: Call) -> bool:
-        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes or speculation."""
-        attempt = self._calls.get(call.number) if call.token == self.token else None
+        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes or speculation, and with no
+        other attempt that could end the run before this one's cost is known."""
+        attempt = self._calls.get(call.number) if call.token == self.token and len(self.attempts) == 1 else None
         return attempt is not None and attempt.votes is None and not attempt.speculation and attempt.step not in self.state.histories
 
     def permits(self) -> list[object]:

@@ -162,6 +162,7 @@ class Scheduler(Generic[R]):
 
     def take(self, run_id: str, commands: Iterable[Command]) -> None:
         """Commands from outside have come for a run."""
+        self._feed_verdicts()
         run = self.runs.get(run_id)
         if run is None:
             return
@@ -181,7 +182,7 @@ class Scheduler(Generic[R]):
 
     def release(self, run: R) -> None:
         """Release one run: its work is stopped, and its log says that it waits for an owner."""
-        self._feed_verdicts()  # what has returned is no longer among the executor's open calls, whose cost is booked
+        self._feed_verdicts()
         now = self.clock()
         try:
             self._drain(run, now)
@@ -241,7 +242,7 @@ class Scheduler(Generic[R]):
         self._due[run] = None
 
     def _feed_verdicts(self) -> None:
-        """Give the machines the verdicts of rules."""
+        """Give the machines the verdicts of rules. Whatever may end a run does this first: a `StepJudged` has the cost of its step."""
         verdicts, self._verdicts = self._verdicts, []
         now = self.clock()
         for run, event in verdicts:
@@ -309,6 +310,7 @@ class Scheduler(Generic[R]):
 
     def tick(self) -> None:
         """Time has passed."""
+        self._feed_verdicts()
         now = self._seen_time()
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:  # most of them are of runs that are over
             runs = self.runs

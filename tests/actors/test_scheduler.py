@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, Verifier, VerifyInput
+from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, Verifier, VerifyInput
 from agentraft_ray.actors.pipelines import LiveRun
 from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered, decode, encode
@@ -57,11 +57,11 @@ class Breakers:
 class Hosted(HostedPipeline):
     """A pipeline without a definition."""
 
-    def __init__(self, verifier: Verifier | None = None) -> None:
-        pipeline = Pipeline([Step("a", lambda ctx: "x")])
-        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park")))
-        self.groups = ("",)
-        self.seconds = [1.0]
+    def __init__(self, verifier: Verifier | None = None, names: str = "a", budget: Budget | None = None) -> None:
+        pipeline = Pipeline([Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
+        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
+        self.groups = ("",) * len(names)
+        self.seconds = [1.0] * len(names)
         self.breakers = Breakers()
 
 
@@ -121,22 +121,44 @@ def test_a_run_that_was_dropped_begins_nothing_when_its_worker_is_lost() -> None
     assert not scheduler.executor._open
 
 
-def with_an_output(hosted: Hosted, judges: Requests) -> tuple[Scheduler[LiveRun], LiveRun]:
-    """A run whose step has returned for 7 tokens. The scheduler has not advanced since."""
+def with_outputs(hosted: Hosted, judges: Requests, *outputs: str) -> tuple[Scheduler[LiveRun], LiveRun]:
+    """A run whose parallel steps have returned in one batch, for 7 tokens each. The scheduler has not advanced since."""
     workers = Requests()
     scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
     scheduler.executor.on_answer = scheduler.feed
     scheduler.adopt(live)
-    scheduler.permitted(PermitGranted(hosted.breakers.asked[0].call, "permit"))
-    (request,) = workers.sent
-    scheduler.executor.replied([Answered(request.ticket, StepReturned(request.command.call, encode_output("Done."), Cost(7)))])
+    for asked in hosted.breakers.asked:
+        scheduler.permitted(PermitGranted(asked.call, "permit"))
+    store_appends(scheduler)
+    pairs = zip(workers.sent, map(encode_output, outputs), strict=True)
+    scheduler.executor.replied([Answered(one.ticket, StepReturned(one.command.call, data, Cost(7))) for one, data in pairs])
     return scheduler, live
 
 
-def test_an_output_that_rules_have_passed_is_committed_also_if_its_run_is_released_at_once() -> None:
-    scheduler, live = with_an_output(Hosted(), Requests())
-    scheduler.release(live)
-    assert (live.state.committed, live.state.cost.tokens) == (1, 7)
+def store_appends(scheduler: Scheduler[LiveRun]) -> None:
+    taken = scheduler.take_appends(10)
+    scheduler.appended(taken, [Answer(AnswerKind.APPENDED, one.token, one.index + len(one.records), one.new_head) for _, one in taken])
+
+
+@pytest.mark.parametrize("end", ["released", "cancelled", "out of time"])
+def test_the_cost_of_an_output_is_booked_if_its_run_ends_before_the_scheduler_advances(end: str) -> None:
+    scheduler, live = with_outputs(Hosted(budget=Budget(seconds=3600)), Requests(), "Done.")
+    if end == "released":
+        scheduler.release(live)
+    elif end == "cancelled":
+        scheduler.take("run", [cancel_command("ann")])
+    else:
+        scheduler.clock = lambda: time.time() + 7200
+        scheduler.tick()
+    assert live.state.cost.tokens == 7
+
+
+@pytest.mark.parametrize("outputs", [("", "Done."), ("Done.", "")])
+def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(outputs: tuple[str, str]) -> None:
+    scheduler, live = with_outputs(Hosted(names="ab"), Requests(), *outputs)
+    scheduler.advance()
+    assert live.state.finished is not None
+    assert (live.state.finished.outcome, live.state.cost.tokens) == ("failed", 14)
 
 
 def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -> None:
@@ -147,7 +169,7 @@ def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -
             asked.append(request.output)
 
     judges = Requests()
-    scheduler, live = with_an_output(Hosted(Undecided()), judges)
+    scheduler, live = with_outputs(Hosted(Undecided()), judges, "Done.")
     scheduler.advance()
     assert (asked, len(judges.sent), live.state.committed) == (["Done."], 1, 0)
 
@@ -162,9 +184,7 @@ def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: 
     """Take in a run that the breaker refuses, and write down that it waits."""
     scheduler.adopt(run(hosted, run_id))
     scheduler.permitted(PermitDenied(hosted.breakers.asked.pop().call, "run", until))
-    taken = scheduler.take_appends(1)
-    entry = taken[0][1]
-    scheduler.appended(taken, [Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)])
+    store_appends(scheduler)
 
 
 def test_a_run_that_breaks_is_given_up_and_the_others_go_on() -> None:
