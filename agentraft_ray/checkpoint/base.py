@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray.errors import ForeignKey, InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
+from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
 from agentraft_ray.identity import NO_OWNER, OwnerToken
 
 __all__ = [
@@ -317,11 +317,11 @@ class RunStore(ABC):
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
         """Those inboxes of many runs that are not empty. Owners poll this all the time, and nearly always get nothing.
 
-        An inbox that cannot be read (ForeignKey) counts as empty, so that it does not hide the others.
+        An inbox that cannot be read now counts as empty, so that it does not hide the others.
         """
         found = {}
         for run_id in run_ids:
-            with contextlib.suppress(ForeignKey):
+            with contextlib.suppress(StoreError):
                 if commands := await self.inbox(run_id):
                     found[run_id] = commands
         return found

@@ -6,6 +6,7 @@ Core commands and EVAL only. One object may be used from several event loops, al
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import struct
 from collections.abc import Iterator, Sequence
@@ -477,8 +478,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
         """See `RunStore.inboxes`. One command if all are empty; on a Redis Cluster, one round trip to each server."""
         keys = [self.keys.run(run_id).inbox for run_id in run_ids]
-        if not keys or not await self._calls.read(lambda client: client.exists(*keys), ""):
-            return {}
+        with contextlib.suppress(StoreError):  # on a Redis Cluster, the other servers may still answer
+            if not keys or not await self._calls.read(lambda client: client.exists(*keys), ""):
+                return {}
         return await super().inboxes(run_ids)
 
     async def open_runs(self) -> list[str]:

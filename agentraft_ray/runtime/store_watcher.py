@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -101,9 +100,8 @@ class StoreWatcher:
     async def _poll(self) -> None:
         while self._active or self._waiting:
             active, self._turns[0] = in_turn(self._active, self._turns[0])
-            with contextlib.suppress(StoreError):  # they are found when the store is back
-                for run_id, commands in (await self._store.inboxes(active)).items():
-                    self._take(run_id, commands)
+            for run_id, commands in (await self._store.inboxes(active)).items():
+                self._take(run_id, commands)
             if self._waiting:
                 try:
                     await self._look_at_waiting()
