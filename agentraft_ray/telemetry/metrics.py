@@ -111,7 +111,7 @@ FIGURES: Final = (
     _figure("counter", "store_sent_bytes", "coordinator store", "sent_bytes", "bytes sent to the server"),
     _figure("counter", "store_server_seconds", "coordinator store", "server_s", "total time that the server took for batches"),
     _figure("gauge", "breaker_scopes_open", "breaker", "scopes_open", "breakers that are open or half-open"),
-    _figure("counter", "breaker_outcomes", "breaker", "outcomes", "outcomes of attempts that breakers counted"),
+    _figure("counter", "breaker_outcomes", "breaker", "outcomes", "outcomes that breakers counted: few successes while all is well"),
     _figure("counter", "breaker_store_failures", "breaker", "store_failures", "failed writes of the breakers' snapshot"),
     *(
         _figure("gauge", f"{role}_lag_seconds", role, "lag_s", f"how late the event loop of a {role} is")
