@@ -261,7 +261,7 @@ class RunStore(ABC):
     async def append(self, entry: AppendEntry) -> Answer:
         """Append under the rules of `AppendEntry`; joins the group commit in progress. APPENDED means durable.
 
-        An owner sends its next append to a run when this one is answered: only its last one is known again by its id.
+        An owner sends its next append to a run when this one is answered: only the latest append is deduplicated on a retry.
         """
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:

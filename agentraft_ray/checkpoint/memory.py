@@ -136,7 +136,7 @@ class LogTable:
 
     def _write(self, row: RunRow, entry: AppendEntry) -> None:
         if row.status == "finished":
-            self._dig_up(entry.run_id, row)
+            self._reopen(entry.run_id, row)
         for name, data in entry.blobs:
             if name not in row.blobs:
                 row.blobs[name] = data
@@ -147,9 +147,9 @@ class LogTable:
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
         if entry.status == "finished":
-            self._bury(entry.run_id, row, entry.outcome)
+            self._finish(entry.run_id, row, entry.outcome)
 
-    def _bury(self, run_id: str, row: RunRow, outcome: str) -> None:
+    def _finish(self, run_id: str, row: RunRow, outcome: str) -> None:
         self._forget_expired()
         now, row.outcome = self.clock(), outcome
         until = now + max(self.limits.idempotency_ttl_s, self.limits.retention_s)
@@ -157,8 +157,8 @@ class LogTable:
         self.finished_at[run_id] = now
         row.number = next(self._numbers)
 
-    def _dig_up(self, run_id: str, row: RunRow) -> None:
-        """The opposite of `_bury`."""
+    def _reopen(self, run_id: str, row: RunRow) -> None:
+        """The opposite of `_finish`."""
         del self.tombstones[run_id], self.finished_at[run_id]
         row.outcome, row.number = "", next(self._numbers)
         row.inbox.clear()

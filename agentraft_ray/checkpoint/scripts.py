@@ -1,4 +1,4 @@
-"""The scripts that run on a Redis server, the framing of their arguments, and the registry of all keys. No I/O here."""
+"""The Lua scripts that fence appends on a Redis server, the framing of their arguments, and the registry of all keys. No I/O here."""
 
 from __future__ import annotations
 
@@ -213,14 +213,14 @@ local function relist(at, from, to)
   if type(try('ZADD', to, next_score(), run)) == 'number' then try('ZREM', from, run) end
 end
 
-local function bury(at, outcome, head, token, append_id, has_more)
+local function finish(at, outcome, head, token, append_id, has_more)
   local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token, append_id})
   call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
   for _, k in ipairs(has_more and {0, 1, 3, 4, 5} or {0, 1}) do call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
   relist(at, OPEN, FINISHED)
 end
 
-local function dig_up(at)
+local function reopen(at)
   relist(at, FINISHED, OPEN)
   redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
@@ -277,7 +277,7 @@ local function append()
     if problem then return problem end
     if blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', owner, index, m[4]} end
     size = size + put_blobs(KEYS[at + 3], blobs)
-    if m[3] == 'finished' then dig_up(at) end
+    if m[3] == 'finished' then reopen(at) end
     for _, id in ipairs(taken) do call('HDEL', KEYS[at + 4], id) end
   end
   size = format('%d', size + push_all(KEYS[at + 1], records))
@@ -287,7 +287,7 @@ local function append()
   end
   if status ~= 'finished' then outcome = '' end
   call('HSET', KEYS[at], 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
-  if status == 'finished' then bury(at, outcome, new_head, token, append_id, has_more) end
+  if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
 

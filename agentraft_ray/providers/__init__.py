@@ -1,4 +1,4 @@
-"""The clients of model providers: one module per provider, over its official SDK, imported on first use.
+"""The clients of model providers, for verifiers and for steps: one module per provider, over its official SDK, imported on first use.
 
 `registry.py` lists them and picks one from the environment. `complete` sends a request. No SDK retries by itself, and every request
 has a time-out: only the coordinator retries. Every outcome at a provider becomes a `Completion` or a `VerifierFault`.

@@ -1,4 +1,7 @@
-"""Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read."""
+"""Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read.
+
+On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`engine.py`).
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ class Recovery:
         return Recovered(state, await self._logs.store.inbox(run_id), other)
 
     def remember(self, run: ActiveRun) -> None:
-        """A run is not active here any more, and has not finished: what its log loses from now on shows."""
+        """Note what the store has acknowledged of an unfinished run that leaves this process, so that a later loss is detected."""
         self.known.remember(run.run_id, run.acknowledged)
 
 

@@ -90,7 +90,7 @@ async def _turn(request: Request, services: Serving, who: Reader) -> AsyncIterat
 
 
 Streaming = Annotated[None, Depends(_stream_slot)]
-"""One of the event streams is the client's until it ends."""
+"""Holds one of the server's slots for event streams until the stream closes."""
 
 InTurn = Annotated[None, Depends(_turn)]
 """The request takes much memory or time, so it waits for a slot, and keeps it until the answer is read."""
