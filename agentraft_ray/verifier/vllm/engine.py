@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib.metadata
 import math
 from collections.abc import Mapping
@@ -51,13 +52,19 @@ class VLLMEngine:
     """
 
     def __init__(self, settings: EngineSettings) -> None:
-        from vllm.engine.arg_utils import EngineArgs  # noqa: PLC0415
-        from vllm.platforms import current_platform  # noqa: PLC0415
-        from vllm.v1.engine.llm_engine import LLMEngine  # noqa: PLC0415
+        gc.disable()  # what is imported stays; to look for garbage in 7,000 modules again and again is a sixth of the start
+        try:
+            from vllm.engine.arg_utils import EngineArgs  # noqa: PLC0415
+            from vllm.platforms import current_platform  # noqa: PLC0415
+            from vllm.v1.engine.llm_engine import LLMEngine  # noqa: PLC0415
+        finally:
+            gc.freeze()
+            gc.enable()
 
         is_on_gpu = not current_platform.is_cpu()
         if not is_on_gpu:
             settings = msgspec.structs.replace(settings, tensor_parallel=1)
+            _inspect_models_here()
         self._settings = settings
         self._lease = GpuLease.take(settings) if is_on_gpu else None
         arguments = _arguments(settings, servable_path(settings), is_on_gpu=is_on_gpu)
@@ -194,6 +201,14 @@ class VLLMEngine:
 
 class _TooLong(ValueError):
     """A prompt that does not fit."""
+
+
+def _inspect_models_here() -> None:
+    """vLLM looks at a class of models that is new to this machine in a process of its own, so that CUDA stays untouched in this one.
+    That process imports everything again, which doubles the start, and without a GPU it protects nothing."""
+    from vllm.model_executor.models import registry  # noqa: PLC0415
+
+    registry._run_in_subprocess = lambda inspect: inspect()
 
 
 def _arguments(settings: EngineSettings, path: str, *, is_on_gpu: bool) -> dict[str, Any]:
