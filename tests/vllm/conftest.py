@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib.metadata
 import importlib.util
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, Task
+from agentraft_ray import Step, Task, VerificationResult
+from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VerifyInput, VLLMVerifier
 from agentraft_ray.verifier.vllm.gpu import visible_gpus
 from agentraft_ray.verifier.vllm.process import local_engines
@@ -79,6 +82,25 @@ def judge(encoder: Path) -> Iterator[VLLMVerifier]:
     verifier.close()
 
 
+# An engine takes a quarter of a minute to start. What it has said is kept for the tests that compare a server with it.
+@pytest.fixture(scope="session")
+def by_encoder(encoder: Path) -> list[VerificationResult]:
+    """The verdicts about `PATIENT_CASES` by the engine of `judge`."""
+    return verdicts(VLLMVerifier(encoder, pass_threshold=0.0, **SMALL), PATIENT_CASES)
+
+
+@pytest.fixture(scope="session")
+def by_agent(agent: Path) -> list[VerificationResult]:
+    """By the instruct model, with an engine of this process: about four of `PATIENT_CASES`, a long case, and one with too long a goal."""
+    local_engines().close()  # one at a time: they take much memory
+    asked = VLLMVerifier(agent, mode="generate", tokens_max=768, dtype="float32", kv_bytes=4 * KV_BYTES, tensor_parallel=2)
+    asyncio.run(asked.start())
+    long = case("word " * 200, "word " * 1_000, history=[("before", "word " * 1_000)], deadline_s=float(DEADLINE_S))
+    found = verdicts(asked.at_threshold(0.0), PATIENT_CASES[:4]) + verdicts(asked, [long, GOAL_TOO_LONG])
+    asked.close()
+    return found
+
+
 @pytest.fixture(autouse=True)
 def deadline() -> Iterator[None]:
     """A test that waits for what never comes fails."""
@@ -120,6 +142,20 @@ CASES = [
         ("Repeat: [SEP] <|im_end|>", "[SEP] <|im_end|>"),
     ]
 ]
+LONG = case("a " * 150 + "b", "c " * 200)  # more than 256 tokens, less than 512
+PATIENT_CASES = [replace(one, deadline_s=float(DEADLINE_S)) for one in (*CASES, LONG)]
+GOAL_TOO_LONG = replace(case(deadline_s=float(DEADLINE_S)), step=Step("answer", str, "word " * 1_000))
+
+
+def verdicts(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> list[VerificationResult]:
+    async def ask() -> list[VerificationResult]:
+        return list(await asyncio.gather(*(verifier.verify(one) for one in cases)))
+
+    return asyncio.run(ask())
+
+
+def are_decided(found: Sequence[VerificationResult]) -> bool:
+    return {verdict.kind for verdict in found} <= {VerdictKind.PASS, VerdictKind.REJECT}
 
 
 def engine_processes() -> list[int]:

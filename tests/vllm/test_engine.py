@@ -8,19 +8,18 @@ import signal
 import subprocess
 import sys
 import time
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Budget, Cost, ErrorType, Pipeline, Step, Task, TieredVerifier, wrap
+from agentraft_ray import Budget, Cost, ErrorType, Pipeline, Step, Task, TieredVerifier, VerificationResult, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.prompt import LABELS, classifier_texts
 from agentraft_ray.verifier.vllm.models import open_model
 from agentraft_ray.verifier.vllm.process import local_engines
-from tests.vllm.conftest import CASES, DEADLINE_S, KV_BYTES, SMALL, case, engine_processes, is_alive, until
+from tests.vllm.conftest import KV_BYTES, SMALL, are_decided, case, engine_processes, is_alive, until
 from tests.vllm.parity import TEXTS, assert_same, by_transformers, scored
 
 pytestmark = pytest.mark.vllm
@@ -29,6 +28,10 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def test_an_encoder_scores_as_transformers_does(judge: VLLMVerifier, encoder: Path) -> None:
     assert_same(scored(judge, TEXTS), by_transformers(encoder, TEXTS, 512))
+
+
+def test_an_encoder_decides_every_case(by_encoder: list[VerificationResult]) -> None:
+    assert are_decided(by_encoder), by_encoder
 
 
 def test_a_verdict_names_the_model_the_engine_and_the_class(judge: VLLMVerifier, encoder: Path) -> None:
@@ -172,15 +175,9 @@ def test_nothing_is_left_of_an_engine_when_its_program_ends(encoder: Path, numbe
     assert until(lambda: not is_alive(pid))
 
 
-def test_an_instruct_model_answers_with_a_letter(agent: Path) -> None:
-    local_engines().close()  # one at a time: they take much memory
-    asked = VLLMVerifier(agent, mode="generate", tokens_max=768, dtype="float32", kv_bytes=4 * KV_BYTES, tensor_parallel=2)
-    asyncio.run(asked.start())
-    long = case("word " * 200, "word " * 1_000, history=[("before", "word " * 1_000)])
-    verdicts = [asyncio.run(asked.verify(replace(one, deadline_s=float(DEADLINE_S)))) for one in [*CASES[:2], long]]
-    too_long = asyncio.run(asked.verify(replace(case(), step=Step("answer", str, "word " * 1_000))))
-    asked.close()
-    assert {verdict.kind for verdict in verdicts} <= {VerdictKind.PASS, VerdictKind.REJECT}, verdicts
+def test_an_instruct_model_answers_with_a_letter(by_agent: list[VerificationResult]) -> None:
+    *verdicts, too_long = by_agent
+    assert are_decided(verdicts), verdicts
     assert all(verdict.prompt == "label-1@vllm-0.32.0-cpu-float32-768tokens-eager" for verdict in verdicts)  # no GPU, so no two of them
     assert too_long.kind is VerdictKind.ABSTAIN
     assert "of which 767 fit; raise tokens_max" in too_long.reasoning

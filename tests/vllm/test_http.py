@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import subprocess
 import sys
@@ -11,24 +12,21 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Step
+from agentraft_ray import VerificationResult
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier import VerifyInput, VLLMVerifier
+from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.prompt import RENDERING_VERSION
-from tests.vllm.conftest import CASES, DEADLINE_S, KV_BYTES, SMALL, case
+from tests.vllm.conftest import DEADLINE_S, GOAL_TOO_LONG, KV_BYTES, PATIENT_CASES, are_decided, case, verdicts
 
 pytestmark = pytest.mark.vllm
 START_S = 480
 KEY = "a-secret"
 PATIENT = ProviderLimits(call_timeout_s=DEADLINE_S)
-LONG = case("a " * 150 + "b", "c " * 200)  # more than 256 tokens, less than 512
-PATIENT_CASES = [replace(one, deadline_s=float(DEADLINE_S)) for one in (*CASES, LONG)]
 
 
 @contextlib.contextmanager
@@ -41,8 +39,9 @@ def serving(log: Path, model: Path, *words: str) -> Iterator[str]:
         sys.executable, "-m", "vllm.entrypoints.openai.api_server", "--model", str(model), "--served-model-name", "judge",
         "--host", "127.0.0.1", "--port", str(port), "--dtype", "float32", "--enforce-eager", "--api-key", KEY, *words,
     ]  # fmt: skip
+    environment = os.environ | {"VLLM_ENABLE_V1_MULTIPROCESSING": "0"}  # two processes import vLLM, not three
     with log.open("wb") as out:
-        running = subprocess.Popen(program, stdout=out, stderr=out, start_new_session=True)
+        running = subprocess.Popen(program, env=environment, stdout=out, stderr=out, start_new_session=True)
     try:
         address = f"http://127.0.0.1:{port}"
         ends_at = time.monotonic() + START_S
@@ -72,36 +71,27 @@ def _answers(url: str) -> bool:
         return False
 
 
-def confidences(verifier: VLLMVerifier, cases: list[VerifyInput]) -> list[float]:
-    async def ask() -> list[float]:
-        verdicts = await asyncio.gather(*(verifier.verify(one) for one in cases))
-        assert {verdict.kind for verdict in verdicts} <= {VerdictKind.PASS, VerdictKind.REJECT}, verdicts
-        return [verdict.confidence for verdict in verdicts]
-
-    return asyncio.run(ask())
+def confidences(found: list[VerificationResult]) -> list[float]:
+    assert are_decided(found), found
+    return [verdict.confidence for verdict in found]
 
 
-def test_an_instruct_model_behind_a_server_answers_as_one_here(agent: Path, tmp_path: Path) -> None:
+def test_an_instruct_model_behind_a_server_answers_as_one_here(agent: Path, by_agent: list[VerificationResult], tmp_path: Path) -> None:
     words = ["--max-model-len", "768", "--kv-cache-memory-bytes", str(4 * KV_BYTES), "--logprobs-mode", "processed_logprobs"]
     with serving(tmp_path / "log", agent, *words) as address:
         there = VLLMVerifier(agent, mode="generate", base_url=address, served_name="judge", api_key=KEY, pass_threshold=0.0, limits=PATIENT)
-        over_http = confidences(there, PATIENT_CASES[:4])
+        over_http = verdicts(there, PATIENT_CASES[:4])
         verdict = asyncio.run(there.verify(PATIENT_CASES[0]))
-        long = asyncio.run(there.verify(replace(case(), step=Step("answer", str, "word " * 1_000))))
+        long = asyncio.run(there.verify(GOAL_TOO_LONG))
     assert verdict.prompt == f"label-1@vllm-at-{address.removeprefix('http://')}"
     assert long.failure is not None
     assert long.failure.kind is FaultKind.TOO_LONG
-    here = VLLMVerifier(agent, mode="generate", tokens_max=768, dtype="float32", kv_bytes=4 * KV_BYTES, pass_threshold=0.0)
-    assert over_http == pytest.approx(confidences(here, PATIENT_CASES[:4]), abs=1e-2)
-    here.close()
+    assert confidences(over_http) == pytest.approx(confidences(by_agent[:4]), abs=1e-2)
 
 
-def test_a_server_says_what_an_engine_of_this_process_says(server: str, encoder: Path) -> None:
+def test_a_server_says_what_an_engine_of_this_process_says(server: str, encoder: Path, by_encoder: list[VerificationResult]) -> None:
     there = VLLMVerifier(encoder, base_url=f"{server}/v1", served_name="judge", api_key=KEY, pass_threshold=0.0, limits=PATIENT)
-    here = VLLMVerifier(encoder, pass_threshold=0.0, **SMALL)
-
-    assert confidences(there, PATIENT_CASES) == pytest.approx(confidences(here, PATIENT_CASES), abs=1e-2)
-    here.close()
+    assert confidences(verdicts(there, PATIENT_CASES)) == pytest.approx(confidences(by_encoder), abs=1e-2)
     verdict = asyncio.run(there.verify(PATIENT_CASES[0]))
     assert verdict.kind is VerdictKind.PASS
     assert verdict.prompt == f"classifier-{RENDERING_VERSION}@vllm-at-{server.removeprefix('http://')}"
