@@ -6,6 +6,8 @@ SEEDS ?= 10000
 FROM ?= 0
 ARGS ?=
 JOBS ?= 2
+# A program that takes an interpreter and the words for `pip install`, and does that faster: .ci/run names .ci/install.
+INSTALL_WITH ?=
 
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -24,7 +26,8 @@ $(READY): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed; name one with make PYTHON=..." >&2; exit 1; }
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	@echo "installing into $(VENV) (once; a few minutes)"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[dev]'
+	@$(INSTALL_WITH) $(BIN)/python $(if $(INSTALL_WITH),,-m pip install --quiet --disable-pip-version-check) \
+		--constraint constraints.txt --editable '.[dev]'
 	@touch $@
 
 run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")

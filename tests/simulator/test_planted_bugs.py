@@ -7,7 +7,7 @@ import pytest
 from tests.simulator.__main__ import simulate
 from tests.simulator.mutants import BUGS
 
-SEEDS = range(3_000)  # `.ci/run` checks the laws on all of them, `make test` on the first 500
+SEEDS = range(3_000)  # `make sim` checks the laws on all of them, `make test` on the first 500
 
 # The first seeds that catch the bugs which few seeds catch; they are tried first. One that is out of date costs only time, and
 # `python -m tests.simulator --bug NAME` lists new ones.
