@@ -107,9 +107,12 @@ def listening(host: str, port: int) -> socket.socket:
     """A socket that listens there. Raises InvalidConfig where it cannot."""
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host.strip("[]"), port), family=family, backlog=_BACKLOG)
+        found = socket.create_server((host.strip("[]"), port), family=family, backlog=_BACKLOG)
     except OSError as error:
         raise InvalidConfig(f"a server cannot listen on {host}:{port} ({error.strerror}); choose another --port") from None
+    # Connections inherit this; asyncio does not set it on them. Without it, a body waits 40 ms for the client to acknowledge the headers.
+    found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return found
 
 
 @dataclass(frozen=True, slots=True)

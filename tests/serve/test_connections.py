@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
+from agentraft_ray.serve.server import listening
 from tests.serve.served import Served, served
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -164,6 +165,11 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
 
         assert await asyncio.to_thread(read_late) < ANSWERS
         assert (await server.client.get(path)).status_code == 200
+
+
+def test_the_body_of_an_answer_does_not_wait_for_the_client_to_acknowledge_the_headers() -> None:
+    with listening("127.0.0.1", 0) as listener, socket.create_connection(listener.getsockname()), listener.accept()[0] as accepted:
+        assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
 async def _raw(server: Served, sent: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
