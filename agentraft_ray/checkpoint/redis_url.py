@@ -23,6 +23,7 @@ import redis.cluster
 import redis.sentinel
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
+from redis.driver_info import DriverInfo
 from redis.maint_notifications import MaintNotificationsConfig
 from redis.retry import Retry
 
@@ -194,6 +195,7 @@ def _text(value: Any) -> str:
 BlockingClient = redis.Redis | redis.RedisCluster
 
 _RESP = 2
+_DRIVER = DriverInfo(lib_version=redis.__version__)  # else every new connection reads the version from the disk
 _POOL_WAIT_S = 60.0
 _FORMS = (
     "redis://[user:password@]host[:port][/db], rediss:// for TLS, unix:///path, "
@@ -323,6 +325,7 @@ def connect(
         "socket_timeout": timeout_s,
         "socket_connect_timeout": timeout_s,
         "protocol": _RESP,
+        "driver_info": _DRIVER,
         "maint_notifications_config": MaintNotificationsConfig(enabled=False),
         "retry": Retry(NoBackoff(), 0) if blocking else AsyncRetry(NoBackoff(), 0),
     }
