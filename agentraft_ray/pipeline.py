@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from dataclasses import replace as dataclass_replace
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Literal, Protocol, overload
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline
@@ -336,10 +336,13 @@ def _name_of(fn: Any) -> str:
     return str(getattr(fn, "__name__", type(fn).__name__))
 
 
+_builtin_signature = lru_cache(maxsize=16)(inspect.signature)  # it is parsed from text, with a copy of `sys.modules`
+
+
 def _takes_context(fn: Any) -> bool:
     """Whether `fn` can be called with one argument; True where Python does not know its parameters."""
     try:
-        signature = inspect.signature(fn)
+        signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)
     except (NameError, TypeError, ValueError):
         return True
     try:
