@@ -143,13 +143,15 @@ class VerifierConformance:
 
     def _is_linear(self, pattern: str) -> bool:
         """Whether it grows no faster in one of three tries; other programs may have disturbed one."""
+
+        def seconds(length: int) -> float:
+            started = time.process_time()
+            self.ask(pattern * (length // len(pattern)) + "x")
+            return time.process_time() - started
+
         for _ in range(3):
-            seconds = []
-            for length in (_PATTERN_CHARS, 2 * _PATTERN_CHARS):
-                started = time.process_time()
-                self.ask(pattern * (length // len(pattern)) + "x")
-                seconds.append(time.process_time() - started)
-            if seconds[1] <= max(_SECONDS_MIN, _GROWTH_MAX * seconds[0]):
+            long_s = seconds(2 * _PATTERN_CHARS)
+            if long_s <= _SECONDS_MIN or long_s <= _GROWTH_MAX * seconds(_PATTERN_CHARS):
                 return True
         return False
 
