@@ -70,6 +70,11 @@ class TestServer:
         except redis.RedisError:
             return False
 
+    def flush(self) -> None:
+        """Delete all keys: a test that lists runs would otherwise read those of all earlier tests."""
+        with self.client() as client:
+            client.flushall()
+
     def signal(self, number: int) -> None:
         assert self.process is not None
         self.process.send_signal(number)

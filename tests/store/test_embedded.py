@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import signal
 import socket
@@ -13,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -242,7 +244,7 @@ def test_a_killed_user_does_not_keep_the_server_from_being_stopped(home: Path) -
     until(lambda: not alive(int(stays.pid)))
 
 
-def test_a_server_that_killed_users_have_left_behind_is_stopped_and_one_in_use_is_not(home: Path) -> None:
+def test_a_server_that_killed_users_have_left_behind_is_stopped_and_one_in_use_is_not(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     EmbeddedServer(home).stop_unused()
     assert not home.exists()
     user = User(home)
@@ -252,10 +254,20 @@ def test_a_server_that_killed_users_have_left_behind_is_stopped_and_one_in_use_i
     EmbeddedServer(home).stop_unused()
     assert not alive(int(user.pid))
     user = User(home)
-    killer = threading.Timer(0.2, user.kill)
-    killer.start()
+    pauses = itertools.count()
+
+    def sleep(seconds: float) -> None:
+        if next(pauses) == 0:
+            user.kill()
+        time.sleep(seconds)
+
+    def monotonic() -> float:
+        """The watch has no end before the server has one."""
+        return 0.0 if alive(int(user.pid)) and time.monotonic() < deadline else time.monotonic()
+
+    deadline = time.monotonic() + 30.0
+    monkeypatch.setattr("agentraft_ray.checkpoint.embedded.time", SimpleNamespace(sleep=sleep, monotonic=monotonic))
     EmbeddedServer(home).stop_unused(5.0)
-    killer.join()
     assert not alive(int(user.pid))
 
 

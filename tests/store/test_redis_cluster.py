@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
+from agentraft_ray.checkpoint.connections import StoreRetries
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, admitted, new_run_id
@@ -29,6 +31,25 @@ def primaries(started: list[TestServer]) -> Iterator[list[TestServer]]:
     yield started
     for server in started:
         server.signal(signal.SIGCONT)
+
+
+@pytest.fixture
+def failures(monkeypatch: pytest.MonkeyPatch) -> Counter[StoreRetries]:
+    """How often each call of a store has failed. The pauses between its attempts are short."""
+    counts = Counter[StoreRetries]()
+
+    def next_pause_s(retries: StoreRetries) -> float:
+        counts[retries] += 1
+        return 0.01
+
+    monkeypatch.setattr(StoreRetries, "_next_pause_s", next_pause_s)
+    return counts
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.01)
 
 
 def store_on(servers: list[TestServer], wait_s: float = 20.0, **words: Any) -> RedisCheckpointStore:
@@ -82,14 +103,14 @@ async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(primaries: list
     await store.close()
 
 
-async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: list[TestServer]) -> None:
+async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: list[TestServer], failures: Counter[StoreRetries]) -> None:
     store = store_on(primaries, max_connections=5)
     pens = await a_run_on_each(store, primaries)
     away = next(iter(pens))
     away.signal(signal.SIGSTOP)
     writing = [asyncio.create_task(pen.write(b"one")) for pen in pens.values()]
     reading = [asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)]
-    await asyncio.sleep(6.0)  # long enough for more attempts than there are connections
+    await until(lambda: failures.total() > 5)  # more attempts than there are connections
     away.signal(signal.SIGCONT)
     assert {answer.kind for answer in await asyncio.gather(*writing)} == {AnswerKind.APPENDED}
     await asyncio.gather(*reading)
@@ -115,13 +136,15 @@ async def test_the_healthy_primaries_take_writes_while_one_is_away(primaries: li
 
 
 @pytest.mark.parametrize("call", ["write", "read"])
-async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(primaries: list[TestServer], call: str) -> None:
+async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(
+    primaries: list[TestServer], call: str, failures: Counter[StoreRetries]
+) -> None:
     store = store_on(primaries)
     pen = await admitted(store)
     for server in primaries:
         server.signal(signal.SIGSTOP)
     waiting = asyncio.create_task(pen.write(b"one") if call == "write" else store.read(pen.run_id))
-    await asyncio.wait([waiting], timeout=4.0)
+    await until(lambda: waiting.done() or failures.total() >= 2)  # the second attempt follows a failed search for the primaries
     for server in primaries:
         server.signal(signal.SIGCONT)
     answer = await waiting

@@ -232,8 +232,8 @@ async def test_a_user_who_may_not_load_scripts_is_told_at_open(server: TestServe
 def pair() -> Iterator[tuple[TestServer, TestServer]]:
     binary, port = binaries()["bundled"], free_port()
     with (
-        running(binary, port=port, bind="127.0.0.1") as primary,
-        running(binary, port=free_port(), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}", repl_diskless_sync_delay="0") as replica,
+        running(binary, port=port, bind="127.0.0.1", repl_diskless_sync_delay="0") as primary,
+        running(binary, port=free_port(), bind="127.0.0.1", replicaof=f"127.0.0.1 {port}") as replica,
     ):
         yield primary, replica
 
@@ -315,6 +315,7 @@ class TestClusterStore(StoreConformance):
     @pytest.fixture(autouse=True)
     def _on(self, cluster: TestServer) -> None:
         self.server = cluster
+        cluster.flush()
 
     async def make_store(self) -> RunStore:
         return RedisCheckpointStore(f"redis+cluster://127.0.0.1:{self.server.settings['port']}")

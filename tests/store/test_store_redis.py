@@ -32,6 +32,7 @@ class TestRedisStore(StoreConformance):
     @pytest.fixture(autouse=True)
     def _on(self, server: TestServer) -> None:
         self.server = server
+        server.flush()
 
     async def make_store(self) -> RunStore:
         return RedisCheckpointStore(self.server.url)
@@ -173,6 +174,7 @@ def test_the_script_and_the_table_give_the_same_answers(server: TestServer, step
             await twins.run(step, number)
         await real.close()
 
+    server.flush()
     asyncio.run(run())
 
 
