@@ -20,11 +20,14 @@ import redis
 import requests
 import urllib3
 from botocore.config import Config
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 from agentraft_ray.outages import outage_of
 from agentraft_ray.taxonomy import FaultKind
 
 WAIT_S = 0.3
+AWS = botocore.session.get_session()  # reads the descriptions of services once
 
 
 class Service(http.server.BaseHTTPRequestHandler):
@@ -52,7 +55,7 @@ class Service(http.server.BaseHTTPRequestHandler):
 @pytest.fixture(scope="module")
 def service() -> Iterator[str]:
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Service)
-    thread = threading.Thread(target=server.serve_forever)
+    thread = threading.Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     yield f"http://127.0.0.1:{server.server_port}"
     server.shutdown()
@@ -96,7 +99,7 @@ def with_openai(url: str) -> None:
 def with_botocore(url: str) -> None:
     config = Config(retries={"max_attempts": 0}, read_timeout=WAIT_S, connect_timeout=WAIT_S)
     keys = {"aws_access_key_id": "none", "aws_secret_access_key": "none"}
-    client = botocore.session.get_session().create_client("sqs", region_name="us-east-1", endpoint_url=url, config=config, **keys)
+    client = AWS.create_client("sqs", region_name="us-east-1", endpoint_url=url, config=config, **keys)
     try:
         client.list_queues()
     finally:
@@ -158,7 +161,7 @@ def test_a_request_that_is_refused_for_good_is_no_outage(client: Callable[[str],
 def test_others_are_known_too(nobody: str) -> None:
     port = int(nobody.rpartition(":")[2])
     pool = urllib3.PoolManager()
-    for call in (lambda: redis.Redis(port=port).ping(), lambda: pool.request("GET", nobody, retries=False)):
+    for call in (lambda: redis.Redis(port=port, retry=Retry(NoBackoff(), 1)).ping(), lambda: pool.request("GET", nobody, retries=False)):
         outage = outage_of(raised_by(call))
         assert outage is not None
         assert outage.is_harmless

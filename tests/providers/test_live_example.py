@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import os
+import subprocess
 import sys
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from agentraft_ray.providers import PROVIDERS
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
+from examples import document_workflow
 from tests.providers.asking import KEY
 from tests.unit.test_example_document_workflow import SEED_TRACE
 
@@ -32,17 +37,13 @@ def judge(asked: Asked) -> Reply:
 
 
 async def live(**environment: str) -> tuple[int, str, str]:
-    """(exit code, what it printed, what it said on stderr)."""
-    plain = {"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error::RuntimeWarning", "AWS_REGION": "us-east-1"}
-    program = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "examples.document_workflow", "--live", cwd=ROOT, env=plain | environment, stdout=-1, stderr=-1
-    )
-    out, err = await program.communicate()
-    assert program.returncode is not None
-    return program.returncode, out.decode(), err.decode()
+    """(exit code, stdout, stderr). It runs in this process: a new one would spend seconds importing the provider's package."""
+    out, err = io.StringIO(), io.StringIO()
+    with mock.patch.dict(os.environ, AWS_REGION="us-east-1", **environment, clear=True), redirect_stdout(out), redirect_stderr(err):
+        code = await asyncio.to_thread(document_workflow.main, ["--live"])
+    return code, out.getvalue(), err.getvalue()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("provider", ADDRESSES)
 async def test_it_asks_the_provider_that_the_environment_has(server: ModelServer, provider: str) -> None:
     server.script = judge
@@ -59,7 +60,9 @@ async def test_any_server_that_speaks_openais_protocol_will_do_by_environment_al
     assert {asked.model for asked in server.asked} == {"qwen3:4b"}
 
 
-async def test_without_a_provider_it_says_in_one_line_what_to_set() -> None:
-    code, out, err = await live()
-    assert (code, out, err.count("\n")) == (2, "", 1)
+def test_without_a_provider_it_says_in_one_line_what_to_set() -> None:
+    command = [sys.executable, "-m", "examples.document_workflow", "--live"]
+    done = subprocess.run(command, cwd=ROOT, env={"AWS_REGION": "us-east-1"}, capture_output=True, text=True, check=False)
+    err = done.stderr
+    assert (done.returncode, done.stdout, err.count("\n")) == (2, "", 1)
     assert all(name in err for name in ("AWS", "OPENAI_API_KEY", "ANTHROPIC_API_KEY", "GOOGLE_API_KEY", "AGENTRAFT_VERIFIER_PROVIDER"))

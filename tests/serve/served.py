@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(inbox_poll_s=0.02, drain_s=0.5, lease_ttl_s=2.0)
 HERE = "tests.serve.served"
+_NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # else each client loads all certificates, which plain HTTP does not need
 
 _gates: dict[str, asyncio.Event] = {}
 
@@ -211,5 +213,5 @@ async def served(
 
     async with serving(chosen, opening) as address:
         with_token = {"Authorization": f"Bearer {token or address.token}"}
-        async with httpx.AsyncClient(base_url=address.url, headers=with_token, timeout=20) as client:
+        async with httpx.AsyncClient(base_url=address.url, headers=with_token, timeout=20, verify=_NO_AUTHORITIES) as client:
             yield Served(address, client, made[0])

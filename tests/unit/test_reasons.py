@@ -16,6 +16,7 @@ from agentraft_ray import (
     Event,
     EventType,
     InMemoryCheckpointStore,
+    Limits,
     LLMVerifier,
     MockVerifier,
     Pipeline,
@@ -32,6 +33,7 @@ from agentraft_ray.verifier import AllOf, CallableVerifier, Verifier, VerifyInpu
 
 WHY, HINT, EVIDENCE = "the sum differs from the order", "compare it with the order", ("1,249.50", "line 3")
 REMARKS: dict[str, Any] = {"reasoning": WHY, "hint": HINT, "evidence": EVIDENCE}
+NO_DELAY = Limits(verifier_retry_delay_s=0.0)
 
 
 def share(row: dict[str, int]) -> float:
@@ -137,7 +139,8 @@ async def test_a_program_that_logs_warnings_hears_of_runs_that_fail_or_wait_for_
     verifier: Any, said: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.WARNING):
-        await wrap(Pipeline([Step("pay", lambda ctx: 1)]), verifier=verifier, store="memory", max_retries=0).run(Task("t", id="r"))
+        pipeline = Pipeline([Step("pay", lambda ctx: 1)])
+        await wrap(pipeline, verifier=verifier, store="memory", max_retries=0, limits=NO_DELAY).run(Task("t", id="r"))
     assert said in caplog.text
 
 
@@ -154,7 +157,7 @@ async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -
 
 async def test_what_makes_a_judges_reply_unreadable_is_what_the_run_waits_for() -> None:
     verifier = LLMVerifier(complete_fn=lambda system, user: '{"verdict": "PASS", "confidence": "sure"}')
-    result = await wrap(Pipeline([lambda ctx: "a draft"]), verifier=verifier, store="memory").run(Task("t"))
+    result = await wrap(Pipeline([lambda ctx: "a draft"]), verifier=verifier, store="memory", limits=NO_DELAY).run(Task("t"))
     assert result.status == "waiting"
     assert "the confidence is 'sure', not a number from 0 to 1" in str(result.waiting_for)
 
@@ -221,7 +224,7 @@ def breaks_in_a_judge(request: Any) -> bool:
     ids=["alone", "tier", "panel", "model"],
 )
 async def test_the_place_in_a_verifier_that_raised_is_what_the_run_waits_for(verifier: Any, caplog: pytest.LogCaptureFixture) -> None:
-    result = await wrap(Pipeline([lambda ctx: 1]), verifier=verifier, store="memory").run(Task("t"))
+    result = await wrap(Pipeline([lambda ctx: 1]), verifier=verifier, store="memory", limits=NO_DELAY).run(Task("t"))
     assert f"division by zero ({PLACE})" in str(result.waiting_for)
     assert isinstance(verifier, LLMVerifier) or 'return row["amount"] / row["count"]' in caplog.text
 
@@ -261,7 +264,7 @@ class Totals(Verifier):
 
 
 async def test_rules_that_answer_at_once_say_where_they_raised() -> None:
-    result = await wrap(Pipeline([Step("sum", lambda ctx: {"x": 1})]), verifier=Totals()).run(Task("t"))
+    result = await wrap(Pipeline([Step("sum", lambda ctx: {"x": 1})]), verifier=Totals(), limits=NO_DELAY).run(Task("t"))
     assert "KeyError: 'total'" in str(result.error)
     assert f"{__file__}:" in str(result.error)
     assert "in verify_now" in str(result.error)
