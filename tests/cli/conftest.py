@@ -83,3 +83,4 @@ def agentraft(project: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
 
     yield call
     sys.path[:] = path
+    sys.modules.pop("letters", None)  # two tests write a module of this name

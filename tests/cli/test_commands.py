@@ -66,7 +66,8 @@ def test_a_new_project_runs_and_its_run_can_be_looked_at(agentraft: Agentraft, p
     assert [json.loads(line) for line in rest.out.splitlines()] == events[-1:]
     listed = agentraft("ls", "--pipeline", "memo")
     assert re.search(r"memo-1 +memo +succeeded +3/3", listed.out)
-    test = subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=project, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=False)
+    settings = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # the plugins here take seconds to load
+    test = subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=project, env=settings, check=False)
     assert test.returncode == 0
 
 
@@ -669,8 +670,8 @@ def test_completion_completes_commands(agentraft: Agentraft) -> None:
     for shell in ("bash", "zsh", "fish"):
         assert "_AGENTRAFT_COMPLETE" in agentraft("completion", shell).out
     words: dict[str, Any] = {"_AGENTRAFT_COMPLETE": "bash_complete", "COMP_WORDS": "agentraft pr", "COMP_CWORD": "1"}
-    process = start(ROOT, **words)
-    out, _ = process.communicate(timeout=60)
+    script = Path(sys.executable).with_name("agentraft")  # the installed command, as a shell calls it
+    out = subprocess.check_output([script], env={**os.environ, "PYTHONPATH": str(ROOT), **words}, text=True, timeout=60)
     assert out.strip() == "plain,prune"
 
 
