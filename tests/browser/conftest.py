@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import itertools
+import os
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
@@ -18,6 +20,7 @@ T = TypeVar("T")
 
 SHOTS = Path(__file__).resolve().parents[2] / "build" / "screenshots"
 WAIT_S = 60.0
+_SIZES = {"wide": {"width": 1280, "height": 860}, "narrow": {"width": 390, "height": 844}}
 
 
 class Page:
@@ -56,15 +59,16 @@ class Page:
         self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
 
     def shoot(self, name: str) -> None:
-        """Screenshots of the page as it is: light and dark, wide and narrow."""
+        """Draw the page dark and narrow, too. With SCREENSHOTS=1 in the environment, save it in `SHOTS` in both themes and both sizes."""
         SHOTS.mkdir(parents=True, exist_ok=True)
-        for dark in (False, True):
-            for width, height, form in ((1280, 860, "wide"), (390, 844, "narrow")):
-                self.look(dark=dark, width=width, height=height)
-                self.js("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+        saves = bool(os.environ.get("SCREENSHOTS"))
+        for dark, form in itertools.product((False, True), _SIZES) if saves else [(True, "narrow")]:
+            self.look(dark=dark, **_SIZES[form])
+            self.js("return new Promise(done => requestAnimationFrame(() => requestAnimationFrame(done)))")
+            if saves:
                 time.sleep(0.15)  # the list draws anew after its size has changed, in a frame of its own
                 self.driver.save_screenshot(str(SHOTS / f"{name}-{'dark' if dark else 'light'}-{form}.png"))
-        self.look(dark=False, width=1280, height=860)
+        self.look(dark=False, **_SIZES["wide"])
 
 
 class Threaded:

@@ -38,6 +38,7 @@ felt.timer = setInterval(() => {
 import("/static/changes.js").then((changes) => changes.onUpdate((update) => felt.records.push(update.records_per_s)));
 felt.heap = performance.memory.usedJSHeapSize;
 """
+_HAS_FELT = "return felt.keys.length > 0 && felt.records.some(Boolean)"
 _END = """
 clearInterval(felt.timer);
 felt.ends = true;
@@ -79,9 +80,13 @@ def shows(driver: webdriver.Chrome, runs: int) -> float:
 
 
 def felt(driver: webdriver.Chrome, seconds: float) -> dict[str, Any]:
-    """Work with the list for so long, by its keys, and say what that was like."""
+    """Work with the list by its keys for so long, and until a key and an update have come through; say what that was like."""
     driver.execute_script(_BEGIN)
+    started = time.monotonic()
     time.sleep(seconds)
+    while not driver.execute_script(_HAS_FELT) and time.monotonic() - started < _SHOWN_S:
+        time.sleep(0.05)
+    seconds = time.monotonic() - started
     found = driver.execute_script(_END)
     gaps, keys, long = found["gaps"], found["keys"], found["long"]
     return {

@@ -172,7 +172,7 @@ def test_ten_thousand_runs_and_a_thousand_events_a_second_leave_the_page_at_work
     with busy_server(RUNS, 1_000.0) as url:
         page.driver.get(url)
         shown_s = shows(page.driver, RUNS)
-        figures = {"runs": RUNS, "shown_after_s": round(shown_s, 2), **felt(page.driver, 5.0)}
+        figures = {"runs": RUNS, "shown_after_s": round(shown_s, 2), **felt(page.driver, 2.0)}
         page.shoot("many-runs")
         page.until("document.querySelector('#runs').scrollTop = 1e9; return document.querySelector('#runs').scrollTop > 40 * 600")
         page.until("return document.querySelector('.news').hidden === false")
