@@ -128,12 +128,13 @@ async def test_recorded_answers_are_the_oracles_own_and_the_parts_share_no_reque
 
 
 def test_recorded_answers_replay_byte_for_byte_into_the_figures_of_the_readme(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    files = [tmp_path / name for name in ("first.json", "second.json")]
-    for file in files:
-        assert main(["faults", "agents", "--json", str(file)]) == 0
+    whole, first, second = (tmp_path / f"{name}.json" for name in ("whole", "first", "second"))
+    few = ("--trials", "8", "--layer", "none", "--layer", "rules", "--layer", "checks")
+    for file, words in ((whole, ()), (first, few), (second, few)):
+        assert main(["faults", "agents", *words, "--json", str(file)]) == 0
     assert max(len(line) for line in capsys.readouterr().out.splitlines() if "json" not in line) <= 80
-    assert files[0].read_bytes() == files[1].read_bytes()
-    found = json.loads(files[0].read_bytes())["scenarios"]
+    assert first.read_bytes() == second.read_bytes()
+    found = json.loads(whole.read_bytes())["scenarios"]
     shares = {(where, layer): found[where][layer]["silent_corruption"][0] for where in found for layer in found[where]}
     assert shares["back-office", "none"] == pytest.approx(0.208, abs=1e-3)
     assert shares["calendar", "none"] == pytest.approx(0.490, abs=1e-3)

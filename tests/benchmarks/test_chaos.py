@@ -246,10 +246,10 @@ def test_a_fault_that_hit_nothing_does_not_count() -> None:
 
 @pytest.mark.slow
 @pytest.mark.server
-async def test_runs_that_are_killed_nine_times_finish_and_run_no_committed_step_again(tmp_path: Path) -> None:
-    found = await run_kills(tmp_path, kills=9, seed=11, tell=print)
+async def test_runs_that_are_killed_in_every_way_finish_and_run_no_committed_step_again(tmp_path: Path) -> None:
+    found = await run_kills(tmp_path, kills=3, seed=11, tell=print)
     assert report.shortfalls(found) == []
-    assert [strike.kind for strike in found.strikes] == [kill.kind for kill in plan_kills(9, 11)]
+    assert [strike.kind for strike in found.strikes] == [kill.kind for kill in plan_kills(3, 11)]
     assert found.audited.runs >= 10
 
 

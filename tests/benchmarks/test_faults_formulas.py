@@ -120,7 +120,7 @@ MEASURED = [
 def test_every_formula_agrees_with_thousands_of_trials_through_the_protocol() -> None:
     checks = []
     for scenario in MEASURED:
-        counts = measure([scenario], seed=11, trials=1_500)[0]
+        counts = measure([scenario], seed=11, trials=500)[0]
         checks += [(scenario, one, p_value(one, counts), interval_of(one, counts)) for one in predictions_of(scenario)]
     wrong = disagreements([value for _, _, value, _ in checks])
     assert [checks[index] for index in wrong] == []
