@@ -21,7 +21,7 @@ from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LLMVerifier
 from tests.actors.conftest import Start
-from tests.actors.local_cluster import LIMITS, until
+from tests.actors.local_cluster import LIMITS, QUICK, until
 
 pytestmark = pytest.mark.server
 
@@ -83,7 +83,9 @@ async def test_parked_runs_go_on_when_the_time_has_come_and_one_request_tries_fi
         return Reply(verdict=PASS)
 
     model.script = script
-    cluster = await start(verifiers=2, limits=replace(WAITS, verifier_hold_s=0.0, lease_ttl_s=60.0))  # a lost lease repeats verdicts
+    # On a busy machine, a lost lease or a late ping would repeat verdicts.
+    limits, timings = replace(WAITS, verifier_hold_s=0.0, lease_ttl_s=60.0), replace(QUICK, stall_s=60.0)
+    cluster = await start(verifiers=2, limits=limits, timings=timings)
     client = await cluster.client()
     compiled = client.host([draft()], judged_by(model, "limited"))
     runs = [await client.submit(compiled, "run0")]
