@@ -40,6 +40,7 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(10_000)  # at the default of 700, collecting takes 6% of the tests' CPU time
         gc.enable()
 
 
