@@ -110,7 +110,7 @@ async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: lis
     away.signal(signal.SIGSTOP)
     writing = [asyncio.create_task(pen.write(b"one")) for pen in pens.values()]
     reading = [asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)]
-    await until(lambda: failures.total() > 5)  # more attempts than there are connections
+    await until(lambda: failures.total() > 12)  # twice as many attempts as there are connections
     away.signal(signal.SIGCONT)
     assert {answer.kind for answer in await asyncio.gather(*writing)} == {AnswerKind.APPENDED}
     await asyncio.gather(*reading)
