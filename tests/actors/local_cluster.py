@@ -1,7 +1,7 @@
 """A whole cluster in one process on one event loop: real actors over a real store, joined by peers that can fail, and no Ray.
 
 An actor lives in a `_Life`. Killing it cancels every task that it began, loses every call that is under way there, and makes a new
-object with the same arguments under the same name, as Ray does with a process. Its threads go on; test steps are coroutines.
+object with the same arguments under the same name, as Ray does with a process. Its threads continue; test steps are coroutines.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ class _Life:
         """Cancel all that it does."""
         self.is_dead = True
         if isinstance(self.actor, LongPollActor):
-            self.actor._jobs.take_back()  # or its lanes, each of which is cancelled at once, would go on to begin others
+            self.actor._jobs.take_back()  # or its task pools, each of which is cancelled at once, would begin others
         for task in list(self.tasks):
             task.cancel()
 
@@ -411,7 +411,7 @@ class LocalCluster:
             task.cancel()
 
     def replaced(self, name: str) -> _Life:
-        """Give an actor's name to a new object; the old one goes on as a zombie. The zombie's life."""
+        """Give an actor's name to a new object; the old one continues as a zombie. The zombie's incarnation."""
         zombie = self.lives.pop(name)
         self._graves.append(zombie)
         self.begin(name)
@@ -522,7 +522,7 @@ class LocalCluster:
 
 
 class Client:
-    """A program that uses the cluster: links to every shard, and what `Cluster` does with them."""
+    """A program that uses the cluster: links to every coordinator, and what `Cluster` does with them."""
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.cluster = cluster
@@ -566,7 +566,7 @@ class Client:
         return await self.result(await self.submit(compiled, run_id, goal, **words))
 
     async def decide(self, run_id: str, kind: str, step: str, *, look: bool = True, note: str = "") -> None:
-        """Approve or deny through the store; `look` says so to the shard."""
+        """Approve or deny through the store; `look` says so to the coordinator."""
         state = await self.cluster.state(run_id)
         assert await self.store.push_command(run_id, approval_command(state, kind, step, "somebody", note))
         if look:
@@ -585,7 +585,7 @@ class Client:
 
 @asynccontextmanager
 async def running(spec: StoreSpec, **words: Any) -> AsyncIterator[LocalCluster]:
-    """A cluster that is ended afterwards, with all of its lives."""
+    """A cluster that is ended afterwards, with all of its incarnations."""
     cluster = LocalCluster(spec, **words)
     cluster.start()
     try:

@@ -49,7 +49,7 @@ async def settle(cluster: Cluster, permit: Permit, outcome: str, number: int = 2
     return await told(cluster, report(number, settled=(Settled(permit, outcome),)))  # type: ignore[arg-type]
 
 
-async def test_failures_of_two_shards_open_a_scope_together_and_each_is_told(cluster: Cluster) -> None:
+async def test_failures_of_two_coordinators_open_a_scope_together_and_each_is_notified(cluster: Cluster) -> None:
     first = await told(cluster, report(1, *failures(2)))
     assert [one.state for one in first.words] == [CLOSED]
     second = await told(cluster, report(1, *failures(1, "b"), client="other"))
@@ -105,7 +105,7 @@ async def test_one_probe_at_a_time_which_expires_by_the_clock_of_the_actor(clust
     assert (await settle(cluster, subscription, "success", 3)).words[0].state is CLOSED
 
 
-async def test_a_released_probe_is_news_for_everybody_else(cluster: Cluster) -> None:
+async def test_a_released_probe_is_an_update_for_all_others(cluster: Cluster) -> None:
     await trip(cluster)
     cluster.clock.now_s += 10
     permit = await probe(cluster)

@@ -1,4 +1,4 @@
-"""The shard's tasks around its breakers, with a real breaker actor behind a peer that can be cut off."""
+"""The coordinator's tasks around its breakers, with a real breaker actor behind a peer that can be cut off."""
 
 from __future__ import annotations
 
@@ -65,11 +65,13 @@ async def until(holds: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_a_scope_opens_in_both_shards_and_closes_in_both_after_one_probe(shards: tuple[Shard, Shard]) -> None:
+async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_probe(shards: tuple[Shard, Shard]) -> None:
     one, two = shards
     one.end("failure", 2)
     two.end("failure", 2)
-    await until(lambda: one.ask() and one.state is two.state is not BreakerState.CLOSED)  # an idle shard hears of it when it works again
+    await until(
+        lambda: one.ask() and one.state is two.state is not BreakerState.CLOSED
+    )  # an idle coordinator hears of it when it works again
     await until(lambda: one.state is two.state is BreakerState.HALF_OPEN)
     assert (one.ask(), two.ask()) == (None, None)
     await until(lambda: one.events and two.events)

@@ -1,4 +1,4 @@
-"""Kills, lost calls, lost replies and delays at random over small runs on two shards; the laws hold whatever the seed.
+"""Kills, lost calls, lost replies and delays at random over small runs on two coordinators; the laws hold whatever the seed.
 
 A failure prints its seed; `CHAOS_SEED=7 pytest tests/actors/test_cluster_chaos.py` repeats what was drawn from it. CHAOS_SEEDS=200
 tries so many seeds.

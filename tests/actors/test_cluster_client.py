@@ -1,4 +1,4 @@
-"""What a program has of a cluster beside its links: results as they come, handles that outlive a lost shard, calls that are refused."""
+"""What a program has of a cluster: results as they come, handles that outlive a lost coordinator, calls that are refused."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
                 call()
 
 
-def test_a_handle_follows_its_run_again_when_the_shard_is_back() -> None:
+def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
     shard = Shard()
     with cluster_of(shard) as cluster:
         cluster._coordinator_clients = [link_to(shard, lost_s_max=0.01)]

@@ -46,7 +46,7 @@ async def test_a_ping_answers_while_the_work_loop_is_blocked_and_says_how_late_i
     thread.join()
 
 
-async def test_a_work_loop_that_ticks_has_no_lag_and_every_life_its_own_name() -> None:
+async def test_a_work_loop_that_ticks_has_no_lag_and_every_incarnation_its_own_name() -> None:
     actor = Worker()
     await actor.work()
     await asyncio.sleep(0)

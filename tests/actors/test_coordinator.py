@@ -1,4 +1,4 @@
-"""A coordinator with its workers, verifiers, breaker and store, in one process: what a run goes through, and what its client is told."""
+"""A coordinator with its workers, verifiers, breaker and store, in one process: what a run goes through, and what its client receives."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def test_a_pipeline_is_accepted_though_the_worker_that_is_asked_first_is_b
     await client.submit(client.host([say("a")]), "run")
 
 
-async def test_steps_wait_for_workers_of_their_own_until_somebody_starts_them(cluster: LocalCluster) -> None:
+async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluster: LocalCluster) -> None:
     client = await cluster.client()
     subscriber = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
 
@@ -224,7 +224,7 @@ async def test_a_step_that_overruns_its_time_is_tried_again(cluster: LocalCluste
 
 
 @pytest.mark.parametrize("look", [True, False])
-async def test_an_approval_lets_a_run_go_on_and_its_client_hears_the_end(cluster: LocalCluster, look: bool) -> None:
+async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(cluster: LocalCluster, look: bool) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True), say("send")])
     waiting = await client.run(compiled, "run", until_waiting=True)
@@ -237,7 +237,7 @@ async def test_an_approval_lets_a_run_go_on_and_its_client_hears_the_end(cluster
     await cluster.check("run")
 
 
-async def test_who_comes_back_to_a_run_is_not_told_of_an_approval_that_was_given_meanwhile(cluster: LocalCluster) -> None:
+async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_given_meanwhile(cluster: LocalCluster) -> None:
     may_end = asyncio.Event()
 
     async def end(ctx: StepContext) -> str:
@@ -361,7 +361,7 @@ async def test_a_waiting_run_is_cancelled_by_the_poll_alone(cluster: LocalCluste
 
 
 @pytest.mark.parametrize("look", [True, False])
-async def test_a_waiting_run_that_somebody_else_has_ended_is_over_for_its_client(
+async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(
     start: Start, look: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await start(limits=replace(LIMITS, inbox_poll_s=60.0) if look else LIMITS)
@@ -371,7 +371,7 @@ async def test_a_waiting_run_that_somebody_else_has_ended_is_over_for_its_client
     subscriber = await client.submit(compiled, "run")
 
     async def empty(run_id: str) -> list[Command]:
-        return []  # whoever ended the run has taken the command
+        return []  # the process that ended the run has taken the command
 
     monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inbox", empty)
     assert await Ledger(client.store, limits=cluster.limits).cancel("run")
@@ -444,7 +444,7 @@ async def test_a_task_with_long_inputs_reaches_its_steps(cluster: LocalCluster) 
     await cluster.check("run")
 
 
-async def test_a_fork_goes_on_from_what_it_shares(cluster: LocalCluster) -> None:
+async def test_a_fork_continues_from_what_it_shares(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("a"), say("b"), say("c")])
     assert (await client.run(compiled, "run")).success
@@ -504,7 +504,7 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
     await cluster.check(*[f"run{n}" for n in range(30)])
 
 
-async def test_a_full_shard_lets_submissions_wait_and_others_through(start: Start) -> None:
+async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start: Start) -> None:
     cluster = await start(runs_max=3)
     gate = asyncio.Event()
     most = 0

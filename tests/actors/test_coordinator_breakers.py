@@ -1,4 +1,4 @@
-"""What a shard decides by itself and what it takes from the breaker actor: cascades, probes, restarts, lost messages. No waiting."""
+"""What a coordinator decides by itself and what it takes from the breaker actor: cascades, probes, restarts, lost messages. No waiting."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Event = PermitGranted | PermitDenied
 
 
 class Shard:
-    """A shard whose messages travel when the test says so. Its clock is not the actor's."""
+    """A coordinator whose messages travel when the test says so. Its clock is not the actor's."""
 
     def __init__(
         self, cluster: Cluster, name: str, *, ahead_s: float = 0.0, policy: BreakerPolicy = POLICY, timings: BreakerTimings | None = None
@@ -85,7 +85,7 @@ async def shards(cluster: Cluster, count: int = 2) -> list[Shard]:
     return made
 
 
-async def test_a_closed_scope_is_decided_here_and_successes_alone_are_told_later_and_clipped(cluster: Cluster) -> None:
+async def test_a_closed_scope_is_decided_here_and_successes_alone_are_reported_later_and_clipped(cluster: Cluster) -> None:
     (shard,) = await shards(cluster, 1)
     for _ in range(500):
         permit = shard.leave()
@@ -102,7 +102,7 @@ async def test_a_closed_scope_is_decided_here_and_successes_alone_are_told_later
     assert shard.breakers.next_report_at(shard.now_s) is None
 
 
-async def test_a_failure_is_told_at_once_with_the_successes_before_it_in_their_order(cluster: Cluster) -> None:
+async def test_a_failure_is_reported_at_once_with_the_successes_before_it_in_their_order(cluster: Cluster) -> None:
     (shard,) = await shards(cluster, 1)
     for outcome in ("success", "failure", "success", "failure"):
         shard.end(shard.leave(), outcome)
@@ -111,7 +111,7 @@ async def test_a_failure_is_told_at_once_with_the_successes_before_it_in_their_o
     assert [failed for _, _, failed in sent.scopes[0].outcomes] == [False, True, False, True]
 
 
-async def test_a_cascade_over_two_shards_opens_the_scope_in_both_within_the_attempts_in_flight(cluster: Cluster) -> None:
+async def test_a_cascade_over_two_coordinators_opens_the_scope_in_both_within_the_attempts_in_flight(cluster: Cluster) -> None:
     one, two = await shards(cluster)
     flying = [(shard, shard.leave(f"run{n}")) for n in range(2) for shard in (one, two)]
     for shard, permit in flying:
@@ -131,7 +131,7 @@ async def test_a_cascade_over_two_shards_opens_the_scope_in_both_within_the_atte
         assert isinstance(other, PermitGranted)
     denied = two.ask()
     assert isinstance(denied, PermitDenied)
-    assert 0 < denied.retry_at - two.now_s <= 10.0  # by the shard's own clock
+    assert 0 < denied.retry_at - two.now_s <= 10.0  # by the coordinator's own clock
 
 
 async def test_a_scope_opens_here_at_once_while_the_actor_is_down_and_its_word_holds_when_it_comes(cluster: Cluster) -> None:
@@ -267,7 +267,7 @@ async def test_the_probe_under_way_outlives_the_actor_and_a_lost_one_is_given_up
     assert two.state is CLOSED
 
 
-async def test_a_shard_that_was_cut_off_catches_up_with_its_first_report(cluster: Cluster) -> None:
+async def test_a_coordinator_that_was_cut_off_catches_up_with_its_first_report(cluster: Cluster) -> None:
     one, two = await shards(cluster)
     early = two.leave()
     one.fail(3)
@@ -294,7 +294,7 @@ async def test_a_shard_that_was_cut_off_catches_up_with_its_first_report(cluster
     assert two.state is OPEN
 
 
-async def test_while_a_scope_is_open_the_shard_asks_for_news_without_anything_to_tell(cluster: Cluster) -> None:
+async def test_while_a_scope_is_open_the_coordinator_asks_for_updates_without_anything_to_tell(cluster: Cluster) -> None:
     (shard,) = await shards(cluster, 1)
     assert shard.breakers.next_report_at(shard.now_s) is None
     shard.fail(3)
@@ -352,7 +352,7 @@ _LAW_POLICY = BreakerPolicy(failure_threshold=1, runs_min=1, cooldown_s=5.0, pro
 
 
 class ClusterLaws(RuleBasedStateMachine):
-    """Three shards, an actor that is killed, replies that are late or lost. The model knows every probe that ever left the actor."""
+    """Three coordinators, an actor that is killed, replies that are late or lost. The model knows every probe that ever left the actor."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -362,7 +362,7 @@ class ClusterLaws(RuleBasedStateMachine):
         self.held: list[tuple[Shard, object]] = []
         self.probes: dict[int, Permit] = {}
         self.over: set[int] = set()
-        self.replies: dict[tuple[str, str], bytes] = {}  # (shard, method) -> what is on its way back
+        self.replies: dict[tuple[str, str], bytes] = {}  # (coordinator, method) -> what is on its way back
 
     async def _made(self) -> Cluster:
         return Cluster(BreakerSettings(write_every_s=1e6))
@@ -493,10 +493,10 @@ TestClusterLaws = ClusterLaws.TestCase
 TestClusterLaws.settings = settings(max_examples=40, stateful_step_count=40)
 
 
-# --- what somebody says about a scope ---------------------------------------------------------------------------------------
+# --- what an operator says about a scope ------------------------------------------------------------------------------------
 
 
-async def test_what_one_shard_says_about_a_scope_holds_for_all_as_soon_as_they_listen(cluster: Cluster) -> None:
+async def test_what_one_coordinator_says_about_a_scope_holds_for_all_as_soon_as_they_listen(cluster: Cluster) -> None:
     first, second = await shards(cluster)
     listening = asyncio.create_task(cluster.actor.changes(second.breakers.listen()))
     await asyncio.sleep(0)
@@ -519,7 +519,7 @@ async def test_what_one_shard_says_about_a_scope_holds_for_all_as_soon_as_they_l
     assert sorted(type(event).__name__ for event in granted) == ["PermitDenied", "PermitGranted"]
 
 
-async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster: Cluster) -> None:
+async def test_a_word_about_a_scope_is_not_undone_by_an_update_from_before_it(cluster: Cluster) -> None:
     first, second = await shards(cluster)
     first.fail(3)
     await first.report()
@@ -538,7 +538,7 @@ async def test_a_word_about_a_scope_is_not_undone_by_news_from_before_it(cluster
     assert (first.state, second.state) == (OPEN, OPEN)
 
 
-async def test_who_listens_is_answered_in_the_end_also_without_news() -> None:
+async def test_who_listens_is_answered_in_the_end_also_without_notifications() -> None:
     quiet = Cluster(BreakerSettings(write_every_s=0.02, store_wait_s=0.5, listen_s=0.05))
     (shard,) = await shards(quiet, 1)
     async with asyncio.timeout(5):

@@ -1,4 +1,4 @@
-"""A program's link to a shard: submissions are made again where they must be, every notification is taken once, and its end is told."""
+"""The coordinator client: it repeats submissions where it must, takes every notification once, and reports its own end."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ COMPILED = compiled([Step("a", str)])
 
 
 class Shard:
-    """What a shard says, as a test has it."""
+    """What a coordinator says, as a test has it."""
 
     name = "shard"
 
@@ -85,7 +85,7 @@ async def test_what_was_taken_in_before_the_first_answer_of_another_session_is_s
     await link.close()
 
 
-async def test_only_a_shard_that_was_restarted_is_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
+async def test_only_a_coordinator_that_was_restarted_is_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
     shard = Shard()
     shard.session = "process1.1"
     link, run = link_to(shard), subscription("run")
@@ -100,7 +100,7 @@ async def test_only_a_shard_that_was_restarted_is_said_to_be(caplog: pytest.LogC
     await link.close()
 
 
-async def test_a_notice_that_comes_twice_is_taken_once() -> None:
+async def test_a_notification_that_comes_twice_is_taken_once() -> None:
     shard, heard = Shard(), []
     link, run = link_to(shard), subscription("run")
     run.on_waiting = heard.append
@@ -112,7 +112,7 @@ async def test_a_notice_that_comes_twice_is_taken_once() -> None:
     await link.close()
 
 
-async def test_a_full_shard_is_asked_again() -> None:
+async def test_a_full_coordinator_is_asked_again() -> None:
     shard = Shard()
     full = {"times": 3}
 
@@ -174,7 +174,7 @@ async def test_who_listens_is_attached_anew_by_every_session() -> None:
     await link.close()
 
 
-async def test_a_shard_that_stays_away_fails_its_runs() -> None:
+async def test_a_coordinator_that_stays_away_fails_its_runs() -> None:
     shard = Shard()
     shard.is_gone = True
     link, run = link_to(shard, lost_s_max=0.01), subscription("run")
@@ -208,7 +208,7 @@ async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing
 
 
 def cluster_of(shard: Shard) -> Cluster:
-    """What a program has of a cluster with one shard."""
+    """What a program has of a cluster with one coordinator."""
     cluster = Cluster(coordinator_settings(settings_of(workers=1)), None, owns_ray=False)
     cluster._coordinator_clients = [link_to(shard)]
     return cluster
@@ -237,7 +237,7 @@ async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end(
                     assert [result async for result in results] == []
 
 
-async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_told_and_not_cancelled() -> None:
+async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_not_cancelled() -> None:
     shard = Shard()
     cluster = cluster_of(shard)
     coordinator = coordinator_of(cluster)

@@ -88,7 +88,7 @@ async def test_events_come_once_and_in_order_and_starts_are_live(cluster: LocalC
     assert [one.type for one in events].count(EventType.STEP_START) == 5
 
 
-async def test_a_killed_coordinator_goes_on_and_no_event_is_missed_or_doubled(cluster: LocalCluster) -> None:
+async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), quick("b"), gates.step("c"), quick("d"), gates.step("e"), quick("f")])
     subscriber = await client.submit(compiled, "run", listens=True)
@@ -104,7 +104,7 @@ async def test_a_killed_coordinator_goes_on_and_no_event_is_missed_or_doubled(cl
     await cluster.check("run")
 
 
-async def test_a_restarted_coordinator_goes_on_at_once_and_without_its_client(start: Start) -> None:
+async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(start: Start) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
@@ -258,7 +258,7 @@ async def test_appends_whose_connection_breaks_are_written_once(cluster: LocalCl
     await cluster.check("run")
 
 
-async def test_runs_start_and_go_on_without_a_store_actor(cluster: LocalCluster) -> None:
+async def test_runs_start_and_continue_without_a_store_actor(cluster: LocalCluster) -> None:
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     subscriber = await client.submit(compiled, "run")
@@ -295,7 +295,7 @@ async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:
     await cluster.check("run")
 
 
-async def test_another_shard_takes_over_from_one_that_stops_answering(start: Start) -> None:
+async def test_another_coordinator_takes_over_from_one_that_stops_answering(start: Start) -> None:
     cluster = await start(shards=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
@@ -337,7 +337,7 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     await cluster.check("run", strict=False)
 
 
-async def test_shards_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(start: Start) -> None:
+async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(start: Start) -> None:
     cluster = await start(shards=4, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([gates.step("a"), quick("b")])
@@ -345,7 +345,7 @@ async def test_shards_whose_leases_all_end_with_the_store_actor_leave_each_other
     followers = [await client.submit(compiled, run_id) for run_id in runs]
     await until(lambda: cluster.tally.count("a") == len(runs), "a everywhere")
     store = cluster.freeze(STORE)
-    await asyncio.sleep(1.5)  # all leases have ended, and every shard has looked at those of the others many times
+    await asyncio.sleep(1.5)  # all leases have ended, and every coordinator has looked at those of the others many times
     cluster.thaw(store)
     gates.of("a").set()
     for subscriber in followers:
@@ -355,7 +355,7 @@ async def test_shards_whose_leases_all_end_with_the_store_actor_leave_each_other
     await cluster.check(*runs)
 
 
-async def test_runs_that_were_taken_over_are_not_lost_with_the_shard_that_took_them(start: Start) -> None:
+async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_took_them(start: Start) -> None:
     cluster = await start(shards=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
@@ -376,7 +376,7 @@ async def test_runs_that_were_taken_over_are_not_lost_with_the_shard_that_took_t
     await cluster.check("run", strict=False)
 
 
-async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_gone_on_with_when_its_lease_has_ended(
+async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its_lease_has_ended(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now, limits = {"s": 0.0}, replace(LIMITS, lease_ttl_s=600.0)
@@ -465,7 +465,7 @@ async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_aft
     await cluster.check("one", "other", *runs)
 
 
-async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_forget_what_its_last_life_asked_for(
+async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_forget_what_its_last_incarnation_asked_for(
     cluster: LocalCluster,
 ) -> None:
     client, gates, was_open = await cluster.client(), Gates(), []

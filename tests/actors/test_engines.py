@@ -27,7 +27,7 @@ LOST = VerifierFault(FaultKind.SERVER_ERROR, "the engine of /models/judge is gon
 
 
 class Engine:
-    """In the place of an `EngineProcess`: answers when `answers` is set, and dies when it is told to."""
+    """In the place of an `EngineProcess`: answers when `answers` is set, and dies when it is asked to."""
 
     def __init__(self, settings: EngineSettings, on_death: Callable[[str], object]) -> None:
         self.on_death = on_death
@@ -64,7 +64,7 @@ class Engine:
 
 
 class Life:
-    """An actor that comes back when it has ended, as seen by whoever calls it."""
+    """An actor that comes back when it has ended, as seen by its callers."""
 
     def __init__(self, name: str = "engine") -> None:
         self.name = name
@@ -121,7 +121,7 @@ async def test_what_is_given_up_is_taken_back_from_the_engine() -> None:
 
 
 class Restarted:
-    """Hands the first request of a batch back, as an actor in a new life does, and answers the others; once something was cancelled."""
+    """Hands the first request of a batch back, as a restarted actor does, and answers the others; once something was cancelled."""
 
     name = "engine"
 

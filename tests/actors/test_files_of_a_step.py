@@ -1,4 +1,4 @@
-"""How many files of ours one step passes through: whoever follows it in a debugger has to know them all."""
+"""How many files of ours one step passes through: a reader who follows it in a debugger has to know them all."""
 
 from __future__ import annotations
 

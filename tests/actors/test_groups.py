@@ -64,7 +64,7 @@ class Office:
         self.waiting: dict[str, int] = {}
         self.told: dict[str, list[str]] = {}
         self.comes = True
-        self.refusals = 0  # so many times coordinators cannot be told
+        self.refusals = 0  # so many times coordinators cannot be reached
         self.losses = 0  # so many times one of them does not hear it
 
     async def start_worker(self, name: str, group: str) -> None:
@@ -251,7 +251,7 @@ async def test_a_group_that_has_started_is_made_known_though_the_next_one_does_n
 
 
 @pytest.mark.parametrize("count_max", [1, 3])
-async def test_coordinators_that_could_not_be_told_are_told_in_the_next_round(count_max: int) -> None:
+async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(count_max: int) -> None:
     office = Office()
     rounds = 0
 
@@ -270,7 +270,7 @@ async def test_coordinators_that_could_not_be_told_are_told_in_the_next_round(co
     assert office.told == groups.workers
 
 
-async def test_a_coordinator_that_did_not_hear_is_told_in_the_next_round() -> None:
+async def test_a_coordinator_that_did_not_hear_is_notified_in_the_next_round() -> None:
     office = Office()
     groups = groups_of(office, Clock())
     office.losses = 2

@@ -22,7 +22,7 @@ CALLS = 4
 
 
 class Agent:
-    """A step of some calls and an effect, which holds after each of them until it may go on."""
+    """A step of some calls and an effect, which holds after each of them until it may continue."""
 
     def __init__(self, holds: bool = True) -> None:
         self.made: list[str] = []

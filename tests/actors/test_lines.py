@@ -61,7 +61,7 @@ async def test_calls_are_answered_each_when_it_is_done(server: LineServer, line:
     assert await waiting == "done"
 
 
-async def test_what_a_method_raises_is_told_and_only_public_methods_can_be_called(server: LineServer, line: Line) -> None:
+async def test_what_a_method_raises_is_reported_and_only_public_methods_can_be_called(server: LineServer, line: Line) -> None:
     with pytest.raises(AgentRaftError, match="no such thing"):
         await line.call("fail", ())
     for name in ("_private", "missing", "asked"):
@@ -105,7 +105,7 @@ def frame(data: bytes) -> bytes:
     return struct.pack("!I", len(data)) + data
 
 
-async def test_a_stranger_gets_nothing_and_is_told_in_the_log_a_few_times(
+async def test_a_stranger_gets_nothing_and_is_logged_a_few_times(
     server: LineServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(lines, "_HANDSHAKE_S", 0.05)

@@ -69,7 +69,7 @@ def test_a_process_is_set_up_once(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("path", ["fails", "is_not_there"])
-def test_a_setup_that_fails_is_logged_and_the_rest_goes_on(path: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_setup_that_fails_is_logged_and_the_rest_continues(path: str, caplog: pytest.LogCaptureFixture) -> None:
     made = observer({"runs": 1}, setup=f"{__name__}:{path}")
     made.begin()
     made.report()

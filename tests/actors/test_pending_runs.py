@@ -1,4 +1,4 @@
-"""How runs come to a shard: submissions that repeat, conflict or find it full; definitions that fail; stores that are away or rewound."""
+"""Pending runs: submissions that repeat, conflict or find it full; definitions that fail; stores that are away or rewound."""
 
 from __future__ import annotations
 
@@ -444,7 +444,7 @@ async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: Lo
     await cluster.check("run", strict=False)
 
 
-async def test_a_log_that_cannot_be_read_keeps_a_new_shard_from_no_other_run(cluster: LocalCluster, spec: StoreSpec) -> None:
+async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_run(cluster: LocalCluster, spec: StoreSpec) -> None:
     import redis
 
     client = await cluster.client()
@@ -557,7 +557,7 @@ async def _rewind(reader: object, run_id: str, count: int, *, is_claimed: bool =
 # --- drain, silence, lateness -----------------------------------------------------------------------------------------------------
 
 
-async def test_a_drained_shard_leaves_its_runs_to_another_cluster(start: Start, spec: StoreSpec) -> None:
+async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: Start, spec: StoreSpec) -> None:
     cluster = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([quick("a"), gated("b", gate)])
@@ -583,7 +583,7 @@ async def test_a_drained_shard_leaves_its_runs_to_another_cluster(start: Start, 
     await other.check(*[f"run{n}" for n in range(5)], "waits")
 
 
-async def test_what_arrives_while_a_shard_drains_is_not_begun(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_what_arrives_while_a_coordinator_drains_is_not_begun(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     client, actor, answers = await cluster.client(), cluster.actor(SHARD), asyncio.Event()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "before")).success
@@ -607,7 +607,7 @@ async def test_what_arrives_while_a_shard_drains_is_not_begun(cluster: LocalClus
         await client.submit(compiled, "late")
 
 
-async def test_who_follows_a_run_to_its_end_is_told_when_a_draining_shard_gives_it_up(cluster: LocalCluster) -> None:
+async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordinator_gives_it_up(cluster: LocalCluster) -> None:
     client, other, gate = await cluster.client(), await cluster.client(), asyncio.Event()
     runs, waits = client.host([gated("a", gate)]), client.host([quick("ask", needs_approval=True)])
     followers = [await client.submit(runs, "runs"), await client.submit(waits, "waits", listens=True)]
@@ -622,7 +622,7 @@ async def test_who_follows_a_run_to_its_end_is_told_when_a_draining_shard_gives_
     assert (await client.result(patient[1])).waiting_for == ("drained",)
 
 
-async def test_who_follows_a_run_that_a_draining_shard_does_not_have_is_told_so(
+async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_notified(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, gate, found = await cluster.client(), asyncio.Event(), asyncio.Event()
@@ -653,7 +653,7 @@ async def test_who_follows_a_run_that_a_draining_shard_does_not_have_is_told_so(
             await client.result(one)
 
 
-async def test_a_client_that_vanished_is_forgotten_and_its_runs_go_on(start: Start) -> None:
+async def test_a_client_that_vanished_is_forgotten_and_its_runs_continue(start: Start) -> None:
     now = {"s": 0.0}
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client("gone"), asyncio.Event()

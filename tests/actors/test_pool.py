@@ -351,7 +351,7 @@ async def test_what_is_open_at_a_peer_is_fetched_though_the_request_after_it_was
         assert 3 not in peer.got
 
 
-async def test_what_is_about_to_be_sent_when_a_peer_begins_a_new_life_is_not_lost_with_the_old_one() -> None:
+async def test_what_is_about_to_be_sent_when_a_peer_begins_a_new_incarnation_is_not_lost_with_the_old_one() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         there = pool._peers[0]

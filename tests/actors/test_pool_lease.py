@@ -142,7 +142,7 @@ async def test_a_worker_does_not_begin_what_an_old_message_asks_for() -> None:
     assert replies[-1] == Returning(ask.ticket)
 
 
-async def test_what_a_stopped_coordinator_had_sent_is_handed_back_when_others_have_gone_on_with_its_runs() -> None:
+async def test_what_a_stopped_coordinator_had_sent_is_handed_back_when_others_have_resumed_its_runs() -> None:
     """The worker has forgotten it by then: whether its message is old cannot be seen from what came before."""
     ran: list[str] = []
     of = compiled([Step("a", lambda ctx: ran.append(ctx.run_id) or "done")])  # type: ignore[func-returns-value]

@@ -70,7 +70,7 @@ async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cl
     assert any(isinstance(record, OutputProposed) for record in records)
 
 
-async def test_parked_runs_go_on_when_the_time_has_come_and_one_request_tries_first(start: Start, model: ModelServer) -> None:
+async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries_first(start: Start, model: ModelServer) -> None:
     gate, under_way, most = asyncio.Event(), [0], [0]
 
     async def script(asked: Asked) -> Reply:
@@ -115,7 +115,7 @@ async def test_a_run_is_given_back_when_short_waits_have_no_end(start: Start, ti
     assert result.status == status
 
 
-async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_goes_on(start: Start, model: ModelServer) -> None:
+async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_continues(start: Start, model: ModelServer) -> None:
     is_down = [True]
     model.script = lambda asked: Reply(status=500) if asked.model == "ill" and is_down[0] else Reply(verdict=PASS)
     cluster = await start(verifiers=2, shards=2, limits=WAITS)

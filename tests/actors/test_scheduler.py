@@ -130,7 +130,7 @@ def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: 
     scheduler.appended(taken, [Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)])
 
 
-def test_a_run_that_breaks_is_given_up_and_the_others_go_on() -> None:
+def test_a_run_that_breaks_is_given_up_and_the_others_continue() -> None:
     hosted, scheduler, broken = Hosted(), scheduler_of(Requests()), list[tuple[str, str]]()
     scheduler.on_broken = lambda live, error: broken.append((live.run_id, str(error)))
     for run_id in ("damaged", "whole"):
@@ -154,7 +154,7 @@ def test_a_clock_that_is_set_back_delays_no_run_for_long() -> None:
     assert len(hosted.breakers.asked) == 1
 
 
-def test_a_run_that_comes_while_the_shard_drains_is_put_aside() -> None:
+def test_a_run_that_comes_while_the_coordinator_drains_is_suspended() -> None:
     hosted, workers = Hosted(), Requests()
     scheduler = scheduler_of(workers)
     scheduler.drain()

@@ -1,4 +1,4 @@
-"""Running ahead on a cluster: one message for many steps, and whoever dies, nothing that ran ahead counts before its commit."""
+"""Speculation on a cluster: one message for many steps, and whichever actor dies, no speculative work counts before its commit."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def counting(cluster: LocalCluster, fn: Any = add, **words: Any) -> Pipeline:
 
 
 class Held:
-    """A step that waits in place `number` until it is let go."""
+    """A step that waits in place `number` until it is released."""
 
     def __init__(self, number: int) -> None:
         self.name = f"add[{number}]"
@@ -68,7 +68,7 @@ async def test_many_steps_take_one_message_one_round_of_verdicts_and_one_append(
     await cluster.check("warm", "run")
 
 
-async def test_rules_judge_what_ran_ahead_without_a_message(cluster: LocalCluster) -> None:
+async def test_rules_judge_speculative_work_without_a_message(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host(counting(cluster), speculate_max=STEPS)
     assert (await client.run(compiled, "run", listens=True)).output == STEPS
@@ -103,7 +103,7 @@ async def test_votes_are_held_by_one_worker(cluster: LocalCluster) -> None:
     await cluster.check("run")
 
 
-async def test_a_worker_that_dies_ahead_loses_only_what_was_not_committed(start: Start) -> None:
+async def test_a_worker_that_dies_in_speculation_loses_only_what_was_not_committed(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
@@ -116,7 +116,7 @@ async def test_a_worker_that_dies_ahead_loses_only_what_was_not_committed(start:
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_dies_while_steps_run_ahead_is_followed_by_one_that_runs_them_again(cluster: LocalCluster) -> None:
+async def test_a_coordinator_that_dies_while_steps_speculate_is_followed_by_one_that_runs_them_again(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
@@ -127,12 +127,12 @@ async def test_a_coordinator_that_dies_while_steps_run_ahead_is_followed_by_one_
     await cluster.check("run")
 
 
-async def test_a_coordinator_that_was_replaced_while_steps_ran_ahead_has_them_stopped(start: Start) -> None:
+async def test_a_coordinator_that_was_replaced_while_steps_speculated_has_them_stopped(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
-    cluster.replaced(SHARD)  # the old one goes on as a zombie
+    cluster.replaced(SHARD)  # the old one continues as a zombie
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs ahead for the new one")
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS
@@ -160,7 +160,7 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
     await cluster.check("run")
 
 
-async def test_cancelling_stops_what_runs_ahead(cluster: LocalCluster) -> None:
+async def test_cancelling_stops_speculative_work(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(5)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=STEPS), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")

@@ -12,7 +12,7 @@ def notification(number: int) -> SubscriptionStarted:
     return SubscriptionStarted("run", number)
 
 
-async def test_a_notice_is_kept_until_it_is_confirmed() -> None:
+async def test_a_notification_is_kept_until_it_is_confirmed() -> None:
     subscriptions = Subscriptions("life", hold_s=0.01)
     session = subscriptions.welcome("a")
     subscriptions.put("a", notification(1))
@@ -32,7 +32,7 @@ async def test_what_another_session_has_seen_confirms_nothing() -> None:
     assert (await subscriptions.collect("a", "another life.1", 7)).notifications == [notification(1)]
 
 
-async def test_what_is_said_after_a_client_has_left_is_not_news_to_it_when_it_comes_back() -> None:
+async def test_what_is_said_after_a_client_has_left_is_not_sent_to_it_when_it_comes_back() -> None:
     subscriptions = Subscriptions("life", hold_s=0.01)
     session = subscriptions.welcome("a")
     subscriptions.put("a", notification(1))

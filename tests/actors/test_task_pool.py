@@ -35,7 +35,7 @@ class Waiting:
 
 
 @pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
-def test_what_waits_when_the_event_loop_ends_is_let_go_in_silence() -> None:
+def test_what_waits_when_the_event_loop_ends_is_dropped_silently() -> None:
     async def begin() -> TaskPool:
         pool = TaskPool(Waiting(), slots=1)
         for _ in range(2):

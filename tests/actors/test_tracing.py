@@ -89,7 +89,7 @@ async def test_spans_of_many_runs_at_a_time_keep_apart(spans: Spans, cluster: Lo
         assert root.attributes["agentraft.run.id"] == run_id
 
 
-async def test_a_lost_worker_is_an_event_of_the_attempt_that_goes_on_elsewhere(spans: Spans, cluster: LocalCluster) -> None:
+async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere(spans: Spans, cluster: LocalCluster) -> None:
     gate = asyncio.Event()
     client = await cluster.client()
     subscriber = await client.submit(client.host([held("a", gate)]), "run")
@@ -105,7 +105,7 @@ async def test_a_lost_worker_is_an_event_of_the_attempt_that_goes_on_elsewhere(s
     spans.check_one_trace()
 
 
-async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_the_life_before(spans: Spans, start: Start) -> None:
+async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_the_epoch_before(spans: Spans, start: Start) -> None:
     cluster, gate = await start(), asyncio.Event()
     client = await cluster.client()
     compiled = client.host([say("a", spans), held("b", gate), say("c", spans)])

@@ -31,7 +31,7 @@ async def instant(ctx: StepContext) -> str:
 
 
 class Gate:
-    """A step that waits for others to let it go on."""
+    """A step that waits for others to let it continue."""
 
     def __init__(self) -> None:
         self.opened = asyncio.Event()
@@ -193,7 +193,7 @@ async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not
 # --- cancellation and time ---------------------------------------------------------------------------------------------------
 
 
-async def test_one_step_is_cancelled_and_the_others_go_on() -> None:
+async def test_one_step_is_cancelled_and_the_others_continue() -> None:
     gate = Gate()
     async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01, slots=2) as client:
         first, second, third = (client.work() for _ in range(3))

@@ -116,7 +116,7 @@ def test_the_audit_finds_a_run_that_did_not_finish_or_failed(good: Case) -> None
     assert _kinds(audit([replace(good, reported="")])) == {"lost runs"}
 
 
-def test_the_audit_finds_that_the_program_was_told_something_else(good: Case) -> None:
+def test_the_audit_finds_that_the_program_got_another_result(good: Case) -> None:
     assert _kinds(audit([replace(good, reported="failed")])) == {"false reports"}
 
 
@@ -185,7 +185,7 @@ def test_the_tally_knows_what_is_under_way_in_a_process(tmp_path: Path) -> None:
     assert [line.kind for line in read_all(tmp_path)] == [BEGAN, BEGAN, ENDED]
 
 
-def test_only_what_follows_a_claim_is_progress_of_a_shard_that_was_killed(good: Case) -> None:
+def test_only_what_follows_a_claim_is_progress_of_a_coordinator_that_was_killed(good: Case) -> None:
     commit: Record = good.records[_commits(good)[0]][0]
     claim = OwnerClaimed(2, "other", 0.0)
     assert is_progress([commit])

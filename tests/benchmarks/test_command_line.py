@@ -23,7 +23,7 @@ def test_the_help_fits_a_terminal(program: str | None, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_whoever_stops_a_benchmark_sees_no_traceback(
+def test_a_user_who_stops_a_benchmark_sees_no_traceback(
     program: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def stopped(words: Any) -> int:

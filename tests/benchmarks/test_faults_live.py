@@ -169,7 +169,7 @@ async def test_a_key_that_is_withdrawn_ends_a_measurement_that_had_begun(
     assert len(asked) < 60
 
 
-def test_a_missing_key_is_told_before_anything_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_missing_key_is_reported_before_anything_is_measured(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     assert main(["--live", "--provider", "openai", "--model", "tiny"]) == 1
     assert "OPENAI_API_KEY" in capsys.readouterr().err

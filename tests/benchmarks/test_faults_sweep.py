@@ -1,4 +1,4 @@
-"""The program: tables that fit a terminal, the same bytes whoever makes the trials, and options that cannot be."""
+"""The program: tables that fit a terminal, the same bytes from any number of processes, and options that cannot be."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ async def test_votes_and_the_panel_keep_errors_out() -> None:
 
 
 @pytest.mark.parametrize("speculate_max", [0, 32])
-async def test_the_same_errors_are_made_however_far_steps_run_ahead(speculate_max: int) -> None:
+async def test_the_same_errors_are_made_however_far_steps_speculate(speculate_max: int) -> None:
     store, _ = await played(Rates(wrong=0.1, seed=3), discs=6, speculate_max=speculate_max)
     found = await audit(store, "hanoi", 6)
     assert found.is_sound

@@ -97,7 +97,7 @@ class Threaded:
         return self.begin(work).result(WAIT_S)
 
     def begin(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Begin work there; whoever begins it may cancel it."""
+        """Begin work there; the caller may cancel it."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 
 

@@ -113,7 +113,7 @@ def test_the_exit_code_says_how_a_run_ended(agentraft: Agentraft) -> None:
     assert [worst(codes) for codes in ((0, 0), (0, 3), (3, 4, 0), (4, 1), ())] == [0, 3, 4, 1, 0]
 
 
-def test_a_run_waits_for_a_person_and_goes_on_after_the_decision(agentraft: Agentraft) -> None:
+def test_a_run_waits_for_a_person_and_continues_after_the_decision(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
     assert [run["run_id"] for run in agentraft("ls", "--status", "waiting", "--text", "asks", "--json").document["runs"]] == ["asks"]
     digest = agentraft("show", "asks", "--json").document["waits"][0]["digest"]
@@ -208,7 +208,7 @@ def test_a_finished_run_is_answered_after_its_pipeline_has_changed(agentraft: Ag
     assert "its goal differs" in agentraft("run", "deployed:deployed", "--goal", "another", "--id", "deployed", code=1).err
 
 
-def test_a_run_of_a_script_goes_on_by_its_id_alone(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_of_a_script_continues_by_its_id_alone(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "own.py").write_text("from more import Pipeline, gated\nown = Pipeline(gated.block, name='own')\n")
     script = "from agentraft_ray import Task, wrap; from own import own; wrap(own, store='embedded', {}).run_sync(Task('g', id='{}'))"
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
@@ -240,7 +240,7 @@ second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']
     assert "go with --pipeline" in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
 
 
-def test_a_file_of_tasks_runs_many_and_goes_on_where_it_was_stopped(agentraft: Agentraft, project: Path) -> None:
+def test_a_file_of_tasks_runs_many_and_continues_where_it_was_stopped(agentraft: Agentraft, project: Path) -> None:
     lines = [json.dumps({"goal": f"memo {number}"}) for number in range(12)]
     named = json.dumps({"goal": "one\u2028line\x85", "id": "named-1"}, ensure_ascii=False)
     (project / "tasks.jsonl").write_text("\n".join([*lines, "", named]))
@@ -257,7 +257,7 @@ def test_a_file_of_tasks_runs_many_and_goes_on_where_it_was_stopped(agentraft: A
         assert "bad.jsonl, line 1" in agentraft("run", "memo", "--tasks", "bad.jsonl", code=2).err
 
 
-def test_a_file_of_tasks_ends_when_people_are_waited_for_and_goes_on_after_them(agentraft: Agentraft, project: Path) -> None:
+def test_a_file_of_tasks_ends_when_people_are_waited_for_and_continues_after_them(agentraft: Agentraft, project: Path) -> None:
     lines = [{"goal": "one", "id": "ask-1"}, {"goal": "two", "id": "ask-2"}]
     (project / "asking.jsonl").write_text("\n".join(map(json.dumps, lines)))
     said = agentraft("run", "more:gated", "--tasks", "asking.jsonl", code=3)
@@ -270,7 +270,7 @@ def test_a_file_of_tasks_ends_when_people_are_waited_for_and_goes_on_after_them(
     assert [(run["run_id"], run["status"]) for run in again["runs"]] == [("ask-1", "succeeded"), ("ask-2", "waiting")]
 
 
-def test_a_run_that_cannot_be_begun_or_gone_on_with_stops_no_other(agentraft: Agentraft, project: Path) -> None:
+def test_a_run_that_cannot_be_begun_or_resumed_stops_no_other(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "one", "--id", "taken", "--quiet")
     lines = [{"goal": "one", "id": "free-1"}, {"goal": "another", "id": "taken"}, {"goal": "one", "id": "free-2"}]
     (project / "mixed.jsonl").write_text("\n".join(map(json.dumps, lines)))
@@ -351,7 +351,7 @@ def write_slow(project: Path) -> None:
     (project / "go").unlink(missing_ok=True)
 
 
-def test_ctrl_c_puts_a_run_aside_and_resume_goes_on_with_it(agentraft: Agentraft, project: Path) -> None:
+def test_ctrl_c_suspends_a_run_and_resume_continues_it(agentraft: Agentraft, project: Path) -> None:
     write_slow(project)
     process = start(project, "run", "slow:pipeline", "--goal", "g", "--id", "stopped")
     assert process.stderr is not None
@@ -617,7 +617,7 @@ def test_every_command_has_help_with_an_example_and_takes_json(path: tuple[str, 
         assert "--json" in said.out
 
 
-def test_what_makes_verifiers_is_told_and_ends_as_a_command_does(agentraft: Agentraft, project: Path) -> None:
+def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(agentraft: Agentraft, project: Path) -> None:
     said = agentraft("verifier", "fit", "--help")
     assert "usage: agentraft verifier fit" in said.out
     assert "--trust-verifiers" in said.out

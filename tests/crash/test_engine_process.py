@@ -34,7 +34,7 @@ time.sleep(3600)
 """
 BROKEN = "raise RuntimeError('no such kernel')"
 SETTINGS = EngineSettings(model="/models/judge")
-# The engine's process with an engine that loads and then does what stands in STEP, while a thread of its own would go on for ever.
+# The engine's process with an engine that loads and then does what stands in STEP, while a thread of its own would continue for ever.
 BREAKING = """
 import os, sys, threading, time, types
 
@@ -105,7 +105,7 @@ def test_a_vllm_that_does_not_load_is_a_fault_that_says_why(vllm: Callable[[str]
     assert deaths == []  # it never ran, and would not the next time
 
 
-def test_an_engine_that_is_killed_leaves_nothing_and_its_requests_are_told(vllm: Callable[[str], Path]) -> None:
+def test_an_engine_that_is_killed_leaves_nothing_and_its_requests_are_notified(vllm: Callable[[str], Path]) -> None:
     told = vllm(LOADING)
     deaths: list[int] = []
     engine = EngineProcess(SETTINGS, lambda _: deaths.append(engine.open))

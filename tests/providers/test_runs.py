@@ -62,7 +62,7 @@ def limited(after_s: float) -> Reply:
     return Reply(status=429, message="slow down", headers={"retry-after-ms": str(int(after_s * 1000))})
 
 
-async def test_a_run_waits_for_the_time_that_its_provider_names_and_goes_on(server: ModelServer) -> None:
+async def test_a_run_waits_for_the_time_that_its_provider_names_and_continues(server: ModelServer) -> None:
     server.script = Answers(limited(1.0), Reply(verdict=PASS))
     steps = Steps()
     started = time.monotonic()
@@ -74,7 +74,7 @@ async def test_a_run_waits_for_the_time_that_its_provider_names_and_goes_on(serv
     assert result.cost.tokens == 150
 
 
-async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_goes_on_when_it_is_over(
+async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_when_it_is_over(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ahead_s = [0.0]
@@ -108,7 +108,7 @@ async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: 
     assert (steps.ran, len(server.asked) > 1) == ([0], True)
 
 
-async def test_a_submitted_run_goes_on_by_itself(server: ModelServer) -> None:
+async def test_a_submitted_run_continues_by_itself(server: ModelServer) -> None:
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
     limits = Limits(verifier_hold_s=0.0, verifier_wait_s=0.01, inbox_poll_s=0.005, verifier_park_retry_s=3600.0)
@@ -179,7 +179,7 @@ async def test_high_never_passes_unverified(server: ModelServer, what: str, on_f
         assert passes or result.error_kind == "VerifierUnavailable"
 
 
-async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_goes_on(server: ModelServer) -> None:
+async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_continues(server: ModelServer) -> None:
     now = [1000.0]
     guard = ProcessGuard(lambda: now[0])
     guard_process(guard)

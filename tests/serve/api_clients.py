@@ -143,7 +143,7 @@ async def follow(client: httpx.AsyncClient, run_id: str, plan: Plan) -> Followed
         last = str(followed.events[-1]["id"]) if followed.events else None
         headers = {"Last-Event-ID": last} if last else {}
         followed.connections += 1
-        with contextlib.suppress(httpx.TransportError):  # cut from outside: it goes on behind the last event like all others
+        with contextlib.suppress(httpx.TransportError):  # cut from outside: it continues behind the last event like all others
             if await _read(client, followed, headers, left):
                 return followed
 

@@ -1,4 +1,4 @@
-"""Clients that keep connections open and say nothing, or read nothing: others are answered, and runs go on at their speed."""
+"""Clients that keep connections open and say nothing, or read nothing: others are answered, and runs continue at their speed."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ async def test_who_does_not_read_the_answers_is_disconnected() -> None:
         asked = f"GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {server.address.token}\r\n\r\n"
 
         def read_late() -> int:
-            """How many of the answers come, for somebody who goes on asking, and begins to read after a long while."""
+            """How many of the answers come, for a client that keeps asking, and begins to read after a long while."""
             found = b""
             with socket.create_connection((str(place.hostname), place.port or 0)) as connection, contextlib.suppress(ConnectionError):
                 connection.sendall(asked.encode() * ANSWERS)

@@ -286,7 +286,7 @@ async def test_what_is_not_there_or_not_served_is_said_in_plain_words() -> None:
             refused(answer, 422, "not-plain-data")
 
 
-async def test_a_body_that_does_not_say_that_it_is_json_is_told_to() -> None:
+async def test_a_body_that_does_not_say_that_it_is_json_is_refused_with_advice() -> None:
     async with served() as server:
         body = json.dumps({"pipeline": "quick", "goal": "g"})
         for headers in ({"content-type": "application/x-www-form-urlencoded"}, {}):  # the first is what curl -d says
@@ -316,7 +316,7 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],
 )
-async def test_a_server_goes_on_with_an_approved_run_of_a_script_whatever_its_settings(settings: dict[str, Any]) -> None:
+async def test_a_server_resumes_an_approved_run_of_a_script_whatever_its_settings(settings: dict[str, Any]) -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     waiting = await wrap(memo, store=store, **settings).run(Task("the budget", id="scripted"))
     assert waiting.waiting_for == ("approval:publish",)
@@ -331,7 +331,7 @@ async def test_a_server_goes_on_with_an_approved_run_of_a_script_whatever_its_se
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting", "it is another pipeline than the one served"
 
 
-async def test_a_server_goes_on_with_the_runs_of_its_pipelines_that_nobody_drives() -> None:
+async def test_a_server_resumes_the_runs_of_its_pipelines_that_nobody_drives() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with served(store) as server:
         await server.submit("slow", run_id="drained")
@@ -534,7 +534,7 @@ def test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewh
         assert tokens_of(settings).find(secret) is not None
         assert secret != with_token(ServeSettings(host=host))[1]
     with pytest.raises(InvalidConfig, match="make a token"):
-        create_app(ServeSettings(), nullcontext)  # whoever starts it could not say which token it has
+        create_app(ServeSettings(), nullcontext)  # its caller could not say which token it has
 
 
 def test_tokens_are_read_from_lines_that_make_sense(tmp_path: Any) -> None:
@@ -755,7 +755,7 @@ def test_settings_of_a_server_are_checked(tmp_path: Any, monkeypatch: pytest.Mon
         made(ServeSettings)
 
 
-async def test_reasons_and_rejected_outputs_are_there_for_whoever_decides() -> None:
+async def test_reasons_and_rejected_outputs_are_there_for_the_approver() -> None:
     async with served() as server:
         await server.submit("letters", run_id="letters-1")
         run = await server.status("letters-1", "waiting")

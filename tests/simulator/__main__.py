@@ -41,7 +41,7 @@ class Outcome:
 
 
 def simulate(seed: int, bug: str | None = None, tell: Callable[[str], None] | None = None) -> Outcome:
-    """Run the world of `seed`, with a planted bug if one is named. Deterministic: same seed, same digest."""
+    """Run the world of `seed`, with a mutant if one is named. Deterministic: same seed, same digest."""
     with BUGS[bug]() if bug else nullcontext():
         world = World(seed, tell)
         try:

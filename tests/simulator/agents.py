@@ -176,7 +176,7 @@ class Agent:
         self._end(act)
 
     def _wait_for(self, act: Act) -> None:
-        """Another run goes on, on whatever coordinator."""
+        """Another run continues, on whatever coordinator."""
         world = self.world
         if not world.services.is_wanted(self.run, self.command.call):
             return

@@ -58,7 +58,7 @@ class Checkers:
             raise Violation("one answer per append", f"{entry.run_id}: a retry was refused as {answer.kind} and stands in the log")
 
     def _written(self, log: LogModel, entry: AppendEntry, new: list[bytes], lease_alive: bool) -> None:
-        """Law 3: only the owner writes, at the end of the log, and whoever takes over does so with a new token."""
+        """Law 3: only the owner writes, at the end of the log, and a new owner has a new token."""
         if tuple(new) != entry.records or entry.index != log.count or entry.head != log.head:
             raise Violation("law 3: the hash chain", f"{log.run}: records were written at {log.count} that were meant for {entry.index}")
         if entry.claim is None and entry.token != log.owner:
@@ -102,7 +102,7 @@ class Checkers:
         if len(records) < old.count:
             log.rewinds += 1
             log.doubtful = {*old.doubtful, *old.tokens}
-        began, lost = len(self.tally.executed(run)), old.started - log.started  # not all that is set aside for is begun
+        began, lost = len(self.tally.executed(run)), old.started - log.started  # not all that is reserved for is begun
         log.executions_forgiven = max(old.executions_forgiven + lost, began - log.started) if log.rewinds else 0
 
     def decide(self, run: str, call: Callable[..., None], *args: object) -> None:

@@ -22,7 +22,7 @@ class Faults:
     crash_amid_commands: float = 0.0  # acknowledged, some commands carried out
     # a coordinator, at every heartbeat
     pause: float = 0.0
-    frozen_clock: float = 0.0  # of those that pause: their clock stood still, so they go on acting as if nothing had been
+    frozen_clock: float = 0.0  # of those that pause: their clock stood still, so they continue acting as if nothing had been
     drain: float = 0.0
     renewal_lost: float = 0.0
     # the store, at every append
@@ -44,8 +44,8 @@ class Faults:
     service_away: float = 0.0  # what a step needs is away, and stays so for a while
     bad_output: float = 0.0
     same_bad_again: float = 0.0  # of the bad outputs: the very bytes that were rejected
-    ends_early: float = 0.0  # of what may run ahead, or be judged ahead: less of it is done
-    goes_astray: float = 0.0  # a worker that runs ahead of a vote: it goes on with another answer than the one that wins
+    ends_early: float = 0.0  # of what may speculate, or be judged in speculation: less of it is done
+    goes_astray: float = 0.0  # a worker that speculates on a vote: it continues with another answer than the one that wins
     verdict_fault: float = 0.0
     verdict_abstains: float = 0.0
     verdict_wrong: float = 0.0

@@ -80,7 +80,7 @@ class Host:
         self.world.after(self.world.rng.uniform(0.5, 30.0), self.boot)
 
     def pause(self) -> None:
-        """Stands still, with all its messages, and may find its epoch passed when it goes on."""
+        """Stands still, with all its messages, and may find its epoch passed when it continues."""
         world = self.world
         self.is_paused = True
         length_s = world.rng.choice((1.0, 4.0, 8.0, 15.0, 40.0)) * (0.5 + world.rng.random())
@@ -99,12 +99,12 @@ class Host:
             self.now_or_later(boot, call)
 
     def heal(self) -> None:
-        """No more trouble: whoever stands still goes on."""
+        """No more trouble: a paused process continues."""
         if self.is_paused:
             self._wake(self.boots, 0.0)
 
     def now_or_later(self, boot: int | None, call: Callable[[], None]) -> None:
-        """Handle a message, unless this process is gone (`boot` None: a message for whoever bears the name)."""
+        """Handle a message, unless this process is gone (`boot` None: a message for the current process of that name)."""
         if not self.is_up or (boot is not None and boot != self.boots):
             return
         if self.is_paused:
@@ -292,7 +292,7 @@ class Host:
         return True
 
     def act_early(self, owned: OwnedRun, ready: Ready) -> None:
-        """Nothing is acted on before its append. (A planted bug does.)"""
+        """Nothing is acted on before its append. (A mutant does.)"""
 
     def _crash_of(self, boot: int) -> None:
         if boot == self.boots and self.is_up:
@@ -365,7 +365,7 @@ class Host:
             self.io.do(owned, command)
 
     def _resume_held(self, owned: OwnedRun) -> None:
-        """The lease is fresh again: go on if the run is still ours."""
+        """The lease is fresh again: continue if the run is still ours."""
         if not owned.held or self.is_late or self.runs.get(owned.run) is not owned:
             return
         held, owned.held = owned.held, []

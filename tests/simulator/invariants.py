@@ -61,7 +61,7 @@ def commit_is_certified(log: LogModel, record: Record, tally: Tally) -> str | No
 
 
 def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """A rejection is a verdict that somebody gave: a verifier, a person, or the memory of an earlier rejection."""
+    """A rejection is a verdict with a source: a verifier, a person, or the memory of an earlier rejection."""
     if not isinstance(record, AttemptRejected):
         return None
     certificate = record.certificate
@@ -190,7 +190,7 @@ def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str
 
 
 def settled_is_known(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Law 5: what is set aside for an attempt is given back only for all that the attempt has cost, when that is known."""
+    """Law 5: what is reserved for an attempt is given back only for all that the attempt has cost, when that is known."""
     if not isinstance(record, CostBooked) or log.owner in log.doubtful:  # what began after it counts records that were lost since
         return None
     spent = 0
@@ -219,7 +219,7 @@ def end_is_true(log: LogModel, record: Record, tally: Tally) -> str | None:
 
 
 def ends_after_its_children(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """When a run ends, the runs that its steps have begun were told to end, or a crash at that moment would leave them to themselves."""
+    """When a run ends, the runs that its steps have begun were asked to end, or a crash at that moment would leave them to themselves."""
     if not isinstance(record, RunFinished):
         return None
     told = {run for (run, _), one in tally.commands.items() if one.kind == "cancel"}
@@ -330,7 +330,7 @@ def runs_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[s
 
 
 def runs_ahead_of_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
-    """What runs ahead of commits may do so, is not far ahead of what is open, and builds on what the step before it has just made."""
+    """A speculative step is allowed to be one, is not far from what is open, and builds on what the step before it has just made."""
     if not new.ahead:
         return
     step, at_most = new.step, log.plan.policies.speculate_max

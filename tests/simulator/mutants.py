@@ -289,7 +289,7 @@ def parks_without_alarm(denied: Any) -> Any:
 
 
 def resumes_in_silence(persist: Any) -> Any:
-    """Goes on with a parked run without saying so in the log."""
+    """Resumes a parked run without saying so in the log."""
 
     def persist_others(self: RunMachine, record: Any) -> None:
         if not isinstance(record, RunResumed):
@@ -476,7 +476,7 @@ def remembers_what_was_dropped(drop: Any) -> Any:
 
 
 def commits_what_was_dropped(commit: Any) -> Any:
-    """What ran ahead of an output that was rejected is taken for the work of the next one."""
+    """Speculative work on a rejected output is taken for the work of the next one."""
 
     def commit_with_dropped(run: Run, attempt: Attempt, *args: Any) -> None:
         old = _DROPPED.pop((run.state.run_id, attempt.step), None)

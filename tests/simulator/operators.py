@@ -127,7 +127,7 @@ class Operators:
             host.claim(log.run, meta)
 
     def _try_again(self, log: LogModel) -> None:
-        """An operator has a run go on that has failed."""
+        """An operator retries a run that has failed."""
         world, state = self.world, fold(log.run, self.world.store.read(log.run))
         if state.finished is None:
             return

@@ -58,7 +58,7 @@ def _draw_plan(rng: Random, name: str) -> PlanSpec:
 
 
 def _let_ahead(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
-    """In most plans, let nearly all steps run ahead of the commits before them."""
+    """In most plans, let nearly all steps speculate."""
     if rng.random() < 0.3:
         return steps
     return [msgspec.structs.replace(step, ahead=rng.random() < 0.9) for step in steps]

@@ -68,7 +68,7 @@ class Services:
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
         self._verdicts = 0
-        # Verdicts that somebody waits for. Who asks is part of a question: a new owner need not know what an earlier one was told.
+        # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what an earlier one was told.
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
         self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}  # question -> when to ask again by the owner's clock, who said so
 
@@ -120,7 +120,7 @@ class Services:
         return new
 
     def is_wanted(self, run: str, call: Call) -> bool:
-        """Whether the worker that runs this call was not told to stop."""
+        """Whether the worker that runs this call was not asked to stop."""
         return (run, call) in self._running
 
     def lose(self, host: Host, run: str, call: Call) -> None:
@@ -223,7 +223,7 @@ class Services:
                 self._closed(of, call)
 
     def disown(self, run: str, token: OwnerToken) -> None:
-        """Somebody else owns the run from now on: workers begin nothing more for whoever did before."""
+        """Another process owns the run from now on: workers begin nothing more for the previous owner."""
         for of, call in list(self._running):
             if of == run and call.token != token:
                 self._closed(of, call)
@@ -370,7 +370,7 @@ class Services:
 
 
 class SpeculativeWorker:
-    """One call of a worker that may run ahead: a step, and then those that follow it, each on what the one before it returned.
+    """One call of a worker that may speculate: a step, and then those that follow it, each on what the one before it returned.
 
     It holds the vote of a step that votes, may do less than it was asked for, and may continue with an answer that does not win.
     """
@@ -419,7 +419,7 @@ class SpeculativeWorker:
             self._give_up(Cost(sum(new.tokens for new in self.began), 0.0, 0.0))
             return
         if outage is not None:
-            harmless = msgspec.structs.replace(outage, is_harmless=True)  # what runs ahead is pure
+            harmless = msgspec.structs.replace(outage, is_harmless=True)  # speculative work is pure
             world.services.post(self.host, self.run, world.services.found_away(call, self.began, harmless))
             return
         answers: Counter[bytes] = Counter()

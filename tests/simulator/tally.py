@@ -27,7 +27,7 @@ class Execution:
     """One call of a step function that a worker really began. `output` is the digest of what it returned, None so far.
 
     `ahead` = how many steps lay between it and the one that its worker was asked to run, which stands open in the log; `began_at` =
-    records in the log then. `is_unasked` = its worker went on to it by itself, some time after it was asked. `is_told` = its owner
+    records in the log then. `is_unasked` = its worker began it by itself, some time after it was asked. `is_told` = its owner
     has heard what it cost. `is_away` = what it needs was away, so that it did nothing.
     """
 

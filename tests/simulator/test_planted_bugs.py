@@ -1,4 +1,4 @@
-"""The simulator can fail: it catches every planted bug, on a seed that is sound without the bug."""
+"""The simulator can fail: it catches every mutant, on a seed that is sound without the bug."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ CAUGHT_BY = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_caught_and_is_the_reason(bug: str) -> None:
+def test_a_mutant_is_caught_and_is_the_reason(bug: str) -> None:
     seeds = sorted(SEEDS, key=lambda seed: seed != CAUGHT_BY.get(bug))
     outcome = next((outcome for outcome in (simulate(seed, bug) for seed in seeds) if outcome.law), None)
     assert outcome is not None

@@ -91,11 +91,11 @@ def test_whole_worlds_differ_in_the_faults_they_have() -> None:
 
 
 @pytest.mark.parametrize("bug", QUICK_BUGS)
-def test_a_planted_bug_is_caught_at_once(bug: str) -> None:
+def test_a_mutant_is_caught_at_once(bug: str) -> None:
     assert any(simulate(seed, bug).law for seed in range(60))
 
 
-def test_a_planted_bug_leaves_nothing_behind() -> None:
+def test_a_mutant_leaves_nothing_behind() -> None:
     before = simulate(3).digest
     for bug in BUGS:
         with BUGS[bug]():

@@ -117,7 +117,7 @@ def free_cluster_port() -> str:
 
 @contextlib.contextmanager
 def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
-    """A cluster without replicas, whose primaries share the slots in equal parts and go on when one of them is away."""
+    """A cluster without replicas, whose primaries share the slots in equal parts and continue when one of them is away."""
     binary = binaries()["bundled"]
     words = {"bind": "127.0.0.1", "cluster_enabled": "yes", "cluster_require_full_coverage": "no"}
     with contextlib.ExitStack() as stack:

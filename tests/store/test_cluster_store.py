@@ -96,7 +96,7 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
     assert (await present(store, run_id)).expired
 
 
-async def test_without_a_store_actor_runs_go_on_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
+async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
     brief = msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2})
     store = ClusterStore(brief, peer)
     pens = [await admitted(store) for _ in range(3)]
@@ -187,7 +187,7 @@ async def test_figures_tell_messages_from_round_trips(store: ClusterStore, peer:
     assert figures["in_flight"] == 0
 
 
-async def test_whoever_comes_first_starts_a_server_that_was_killed(store: ClusterStore, peer: ActorPeer) -> None:
+async def test_the_first_user_starts_a_server_that_was_killed(store: ClusterStore, peer: ActorPeer) -> None:
     pen, server = await admitted(store), EmbeddedServer(peer.spec.place)
     for number, first in enumerate([store.read(pen.run_id), pen.write(b"by an append"), store.put_document("d", b"by the actor")]):
         pid = server.pid

@@ -102,7 +102,7 @@ async def test_the_embedded_store_needs_nothing_but_a_directory(tmp_path: Path, 
 
 
 async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server_behind(tmp_path: Path) -> None:
-    limits = Limits(result_steps_max=1)  # the steps of a longer run are read from its log when somebody looks at them
+    limits = Limits(result_steps_max=1)  # the steps of a longer run are read from its log when they are used
     async with wrap(chain([]), store=tmp_path / "home", limits=limits) as coordinator:
         result = await coordinator.run(Task("t"))
     server = EmbeddedServer(tmp_path / "home")
@@ -211,7 +211,7 @@ async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> Non
     assert str(port) in (result.error or "")
 
 
-async def test_a_run_goes_on_when_its_server_comes_back(own_server: TestServer) -> None:
+async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
     async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0, inbox_poll_s=0.02)) as one:

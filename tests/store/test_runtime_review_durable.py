@@ -1,4 +1,4 @@
-"""Over a real server: what a failover loses between two lives, outages between them, events read again, and no blocking reads."""
+"""Over a real server: what a failover loses between two epochs, outages between them, events read again, and no blocking reads."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class Asked:
                 client.restore(key, 0, value, replace=True)
 
 
-async def test_a_tail_lost_between_two_lives_parks_the_run_as_rewound(server: TestServer) -> None:
+async def test_a_tail_lost_between_two_epochs_parks_the_run_as_rewound(server: TestServer) -> None:
     scene = Asked(server)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
         assert (await one.run(Task("t", id="r"))).waiting_for == ("approval:asked",)
@@ -77,7 +77,7 @@ async def test_a_tail_lost_between_two_lives_parks_the_run_as_rewound(server: Te
         assert scene.calls == ["first", "first"]
 
 
-async def test_a_log_lost_between_two_lives_is_a_rewind_and_no_unknown_run(server: TestServer) -> None:
+async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(server: TestServer) -> None:
     scene = Asked(server)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as one, asyncio.timeout(20):
         await one.run(Task("t", id="r"))

@@ -205,7 +205,7 @@ async def test_a_primary_that_became_a_replica_is_waited_for(server: TestServer)
     await store.close()
 
 
-async def test_a_user_without_the_right_is_told_at_once(server: TestServer) -> None:
+async def test_a_user_without_the_right_is_notified_at_once(server: TestServer) -> None:
     with server.client() as client:
         client.execute_command("ACL", "SETUSER", "weak", "on", ">pw", "~*", "+@all", "-rpush")
     store = RedisCheckpointStore(f"unix://weak:pw@{server.socket}", limits=Limits(store_wait_s=5))
@@ -216,7 +216,7 @@ async def test_a_user_without_the_right_is_told_at_once(server: TestServer) -> N
     await store.close()
 
 
-async def test_a_user_who_may_not_load_scripts_is_told_at_open(server: TestServer) -> None:
+async def test_a_user_who_may_not_load_scripts_is_notified_at_open(server: TestServer) -> None:
     with server.client() as client:
         client.execute_command("ACL", "SETUSER", "unscripted", "on", ">pw", "~*", "+@all", "-script")
     store = RedisCheckpointStore(f"unix://unscripted:pw@{server.socket}", limits=Limits(store_wait_s=5))

@@ -37,7 +37,7 @@ _USUAL = Policies(verifier="v1")
 
 
 class ScriptedRun:
-    """One owner's life after the other over one log; `trace` has a line for everything."""
+    """One owner's epoch after the other over one log; `trace` has a line for everything."""
 
     def __init__(self, policies: Policies = _USUAL, **steps: StepSpec | None) -> None:
         block = tuple(spec or StepSpec(name, (k - 1,) if k else (), goal=f"do {name}") for k, (name, spec) in enumerate(steps.items()))
@@ -62,7 +62,7 @@ class ScriptedRun:
         self._take()
 
     def reopen(self) -> None:
-        """Somebody wants the run to be tried again, and a new owner does so."""
+        """A person wants the run to be tried again, and a new owner does so."""
         self.epoch += 1
         record = RunReopened(self.epoch, "retry", self.now, fold(RUN, self.log).to_begin_anew(), by="ann")
         self._write(encode_record(record), _short(record))
@@ -81,7 +81,7 @@ class ScriptedRun:
         return self.feed(StepReturned(self._next(RunStep).call, output.encode(), Cost(tokens)))
 
     def runs_ahead(self, *outputs: str, tokens: int = 0, spent: int = 0) -> ScriptedRun:
-        """The worker goes on from each output to the next step."""
+        """The worker continues from each output to the next step."""
         made, basis = [], b""
         for output in map(str.encode, outputs):
             made.append(StepSamples(((output, 1),), 1, basis, Cost(tokens)))
@@ -277,7 +277,7 @@ def calls_inside() -> ScriptedRun:
 
 
 def asks_people() -> ScriptedRun:
-    """One question is answered, the other one has its default; somebody answers too late."""
+    """One question is answered, the other one has its default; a person answers too late."""
     run = ScriptedRun(agent=None)
     run.calls("pay?", question=Question("Pay?", ("yes", "no"))).calls("when?", question=Question("When?", (), "now", 200.0))
     run.feed(StepAsked(run._next(RunStep).call, Cost(3)))

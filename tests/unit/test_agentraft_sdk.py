@@ -352,7 +352,7 @@ def test_a_failed_result_names_the_error_class_and_the_step() -> None:
     assert result.steps[1].verification.error_type is ErrorType.INCOMPLETE
 
 
-def test_rollbacks_count_the_rejected_outputs_that_were_thrown_away() -> None:
+def test_rollbacks_count_the_rejected_outputs_that_were_discarded() -> None:
     verifier = MockVerifier({"b": [ErrorType.GOAL_DRIFT, ErrorType.HALLUCINATION, ErrorType.NONE]})
     pipeline = Pipeline([Step("a", lambda ctx: "fine"), Step("b", lambda ctx: f"try {ctx.attempt}")])
     result = wrap(pipeline, verifier=verifier).run_sync(Task("t"))

@@ -81,7 +81,7 @@ async def test_a_long_output_is_approved_after_a_change_of_keys() -> None:
     assert await store.outputs("r") == {"long": "x" * 70_000}
 
 
-async def test_a_denied_output_is_thrown_away_and_the_note_becomes_the_hint() -> None:
+async def test_a_denied_output_is_discarded_and_the_note_becomes_the_hint() -> None:
     scene = Scene(needs_approval=True)
     await scene.here.run(Task("t", id="r"))
     await scene.elsewhere.deny("r", "asked", by="ann", note="Say it shorter.")
@@ -158,7 +158,7 @@ async def test_a_resume_without_a_decision_waits_on() -> None:
     assert scene.calls == ["first", "asked"]
 
 
-async def test_a_submitted_run_goes_on_by_itself_when_approved_elsewhere() -> None:
+async def test_a_submitted_run_continues_by_itself_when_approved_elsewhere() -> None:
     scene = Scene(needs_approval=True)
     async with scene.here, asyncio.timeout(5):
         handle = await scene.here.submit(Task("t", id="r"))
@@ -170,7 +170,7 @@ async def test_a_submitted_run_goes_on_by_itself_when_approved_elsewhere() -> No
         assert handle.run_id == "r"
 
 
-async def test_another_coordinator_goes_on_with_a_parked_run_while_the_first_one_lives() -> None:
+async def test_another_coordinator_resumes_a_parked_run_while_the_first_one_lives() -> None:
     """A parked run is at nobody's work, so the first coordinator's lease, alive for other runs, holds nobody up."""
     scene = Scene(needs_approval=True)
     release = asyncio.Event()
@@ -394,7 +394,7 @@ async def test_notes_are_bounded() -> None:
     assert max(len(record) for record in await scene.store.read("r")) < 10_000
 
 
-async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_whoever_resumes_it() -> None:
+async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> None:
     scene = Scene()
     environment = await scene.here._open()
     from agentraft_ray.runtime.logs import task_record

@@ -1,4 +1,4 @@
-"""Runs that a coordinator drives in the background: many that wait, runs that are picked up, and none that is begun twice."""
+"""Runs that a coordinator drives in the background: many that wait, runs that are recovered, and none that is begun twice."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Gated:
         return ctx.step_name
 
     async def park(self, run_id: str, reason: str) -> None:
-        """Put a run aside as an owner does that has gone since."""
+        """Suspend a run as an owner does that has gone since."""
         logs = self.ledger.logs
         await logs.claim(run_id, "gone", await logs.meta(run_id), 0)
         machine = RunMachine(await logs.fold(run_id))
@@ -45,7 +45,7 @@ class Gated:
             await asyncio.sleep(0.005)
 
 
-async def test_runs_that_wait_are_asked_about_together_and_each_goes_on_when_its_approval_comes() -> None:
+async def test_runs_that_wait_are_asked_about_together_and_each_continues_when_its_approval_comes() -> None:
     gated = Gated()
     asked: list[int] = []
     plain = gated.store.metas
@@ -83,7 +83,7 @@ async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> Non
     assert (await gated.ledger.audit("r")).owners == 2
 
 
-async def test_a_run_that_is_picked_up_is_left_as_it_is_until_what_it_waits_for_has_come() -> None:
+async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_has_come() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
@@ -99,7 +99,7 @@ async def test_a_run_that_is_picked_up_is_left_as_it_is_until_what_it_waits_for_
 
 
 @pytest.mark.parametrize("reason", ["poisoned:claimed 4 times without progress", "rewound: the log ends at record 3"])
-async def test_a_run_that_somebody_has_to_look_at_is_picked_up_without_going_on(reason: str) -> None:
+async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuing(reason: str) -> None:
     gated = Gated()
     asked = asyncio.Event()
     plain = gated.store.metas
@@ -121,7 +121,7 @@ async def test_a_run_that_somebody_has_to_look_at_is_picked_up_without_going_on(
         assert (await handle.result()).success
 
 
-async def test_a_run_that_somebody_has_resumed_by_hand_and_left_is_gone_on_with() -> None:
+async def test_a_run_that_a_person_has_resumed_by_hand_and_left_is_resumed() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator, gated.other as other:
         await coordinator.run(Task("t", id="r"))
@@ -132,7 +132,7 @@ async def test_a_run_that_somebody_has_resumed_by_hand_and_left_is_gone_on_with(
             await asyncio.sleep(0.005)
 
 
-async def test_a_drained_run_that_is_picked_up_goes_on_at_once() -> None:
+async def test_a_drained_run_that_is_recovered_continues_at_once() -> None:
     gated = Gated()
     begun = asyncio.Event()
 

@@ -28,7 +28,7 @@ LAST = "3/6 runs, 1 did not succeed, 2 wait for a person, 0 running, 4 steps/s, 
         (("approval:pay",), None, True),
         (("poisoned:claimed 3 times without progress",), None, True),
         (("breaker:provider",), 12.0, False),
-        (("approval:pay", "breaker:provider"), 12.0, False),  # the rest of the run goes on first
+        (("approval:pay", "breaker:provider"), 12.0, False),  # the rest of the run continues first
         (("verifier:pay: it was away",), None, False),  # it is asked again
     ],
 )

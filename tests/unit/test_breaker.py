@@ -420,7 +420,7 @@ def test_what_began_before_a_scope_was_forgotten_does_not_count_in_its_next_life
     assert breakers.standing(SCOPE, 0.0).generation > before.generation
 
 
-def test_another_hosts_word_replaces_what_was_known_and_keeps_a_window_that_goes_on() -> None:
+def test_another_hosts_word_replaces_what_was_known_and_keeps_a_window_that_continues() -> None:
     here, there = (ScopedBreakers(BreakerPolicy(failure_threshold=3, runs_min=1)) for _ in range(2))
     observe(here, 0, "a", "r", True)
     here.adopt(SCOPE, there.standing(SCOPE, 1000.0), 1000.0)
@@ -552,7 +552,7 @@ TestOneRunAlone = OneRunAlone.TestCase
 TestOneRunAlone.settings = settings(max_examples=15, stateful_step_count=60)
 
 
-# --- what somebody says about a scope ---------------------------------------------------------------------------------------
+# --- what an operator says about a scope ------------------------------------------------------------------------------------
 
 
 def test_a_scope_that_is_shut_is_open_for_so_long_whatever_its_cooldown_and_then_one_may_try() -> None:

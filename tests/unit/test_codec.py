@@ -1,4 +1,4 @@
-"""What a step may return, how it comes back, and that sealed bytes open only where they belong."""
+"""What a step may return, how it comes back, and that encrypted bytes decrypt only where they belong."""
 
 from __future__ import annotations
 
@@ -377,7 +377,7 @@ def test_a_secret_is_refused_and_not_shown() -> None:
     assert "hunter2" not in str(caught.value)
 
 
-def test_pydantic_and_cryptography_are_not_imported_unless_somebody_uses_them() -> None:
+def test_pydantic_and_cryptography_are_not_imported_unless_they_are_used() -> None:
     code = (
         "import sys; from agentraft_ray.checkpoint.codec import *; decode_output(encode_output({'a': [1]})); NoCipher();"
         "print([m for m in ('pydantic', 'cryptography', 'redis', 'ray') if m in sys.modules])"
@@ -392,7 +392,7 @@ OLD, NEW = bytes(range(32)), bytes(range(1, 33))
 DIGEST = b"d" * 32
 
 
-def test_a_plain_seal_changes_nothing() -> None:
+def test_a_plain_cipher_changes_nothing() -> None:
     cipher: Cipher = NoCipher()
     assert cipher.decrypt("r", 3, cipher.encrypt("r", 3, b"x")) == b"x"
     assert cipher.decrypt_blob("r", DIGEST, cipher.encrypt_blob("r", DIGEST, b"x")) == b"x"
@@ -402,7 +402,7 @@ def test_a_plain_seal_changes_nothing() -> None:
 
 @given(st.binary(max_size=200), st.integers(0, 2**40))
 @settings(max_examples=50, deadline=None)
-def test_sealed_bytes_open_to_what_was_sealed_and_hide_it(data: bytes, index: int) -> None:
+def test_encrypted_bytes_decrypt_to_the_plain_text_and_hide_it(data: bytes, index: int) -> None:
     cipher: Cipher = EncryptingCipher(NEW)
     sealed = cipher.encrypt("run", index, data)
     assert cipher.decrypt("run", index, sealed) == data
@@ -410,7 +410,7 @@ def test_sealed_bytes_open_to_what_was_sealed_and_hide_it(data: bytes, index: in
     assert len(data) < 4 or data not in sealed
 
 
-def test_sealed_bytes_open_in_their_own_place_only() -> None:
+def test_encrypted_bytes_decrypt_in_their_own_place_only() -> None:
     cipher = EncryptingCipher(NEW)
     record, blob = cipher.encrypt("run", 5, b"secret"), cipher.encrypt_blob("run", DIGEST, b"secret")
     attempts = [

@@ -1,4 +1,4 @@
-"""What `encryption_key=` promises of everything that leaves the process, whatever somebody who can write to the store does."""
+"""What `encryption_key=` promises of everything that leaves the process, whatever an attacker who can write to the store does."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_ba
     assert await store.document("definition:new") == b"the merger"
 
 
-async def test_an_encrypted_run_of_the_first_release_goes_on() -> None:
+async def test_an_encrypted_run_of_the_first_release_continues() -> None:
     """It bound records to run and position alone, and had a plain digest of the task."""
     text = GOLDEN.read_text()
     assert (await audit_file(text, EncryptingCipher(KEY))).is_sound

@@ -1,4 +1,4 @@
-"""Runs that go on: after a cancelled task, in another coordinator, with a changed pipeline, and as forks."""
+"""Runs that continue: after a cancelled task, in another coordinator, with a changed pipeline, and as forks."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Chain:
                 await work
 
     async def crashed(self, names: str) -> None:
-        """A life of run "r" that ends in step b, as if its process were gone."""
+        """An epoch of run "r" that ends in step b, as if its process were gone."""
         self.begun.clear()
         coordinator = self.coordinator(names, limits=Limits(inbox_poll_s=0.01, drain_s=0.05))
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
@@ -105,7 +105,7 @@ async def test_a_cancelled_run_is_drained_and_resumes_where_its_log_ends() -> No
     assert result.steps[0].output == "a after []"
 
 
-async def test_run_goes_on_with_a_run_that_exists() -> None:
+async def test_run_resumes_a_run_that_exists() -> None:
     chain = Chain()
     coordinator = chain.coordinator()
     await chain.cancelled(coordinator)
@@ -185,7 +185,7 @@ async def test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_versio
     assert (await same.resume("r")).status == "waiting"
 
 
-async def test_a_run_goes_on_when_rejected_outputs_are_to_be_kept_from_now_on() -> None:
+async def test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on() -> None:
     store, pipeline = InMemoryCheckpointStore(), Pipeline([Step("a", lambda ctx: 1, needs_approval=True)])
     await wrap(pipeline, store=store).run(Task("t", id="r"))
     keeping = wrap(pipeline, store=store, keep_rejected=True)
@@ -447,7 +447,7 @@ async def test_a_fork_is_not_taken_as_poisoned_for_the_crashes_of_its_origin() -
     assert result.success, result.error
 
 
-async def test_a_fork_is_not_charged_for_what_ran_ahead_behind_its_step() -> None:
+async def test_a_fork_is_not_charged_for_speculative_work_behind_its_step() -> None:
     steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
     budget = Budget(attempts=30)
     store = InMemoryCheckpointStore()
@@ -461,7 +461,7 @@ async def test_a_fork_is_not_charged_for_what_ran_ahead_behind_its_step() -> Non
     assert (await impure.resume(await impure.fork("r", "s2"))).success
 
 
-async def test_a_fork_may_have_less_room_to_run_ahead_than_its_origin() -> None:
+async def test_a_fork_may_have_less_room_to_speculate_than_its_origin() -> None:
     steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
     budget, store = Budget(attempts=30), InMemoryCheckpointStore()
     assert (await wrap(Pipeline(steps), store=store, limits=QUICK, speculate_max=19, budget=budget).run(Task("t", id="r"))).success
@@ -502,7 +502,7 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
     assert calls == [*"abcabc", *"bc"]
 
 
-async def test_other_runs_go_on_while_a_log_is_folded_for_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
     loop, folds = asyncio.get_running_loop(), []
 
     def slow(*log: Any) -> RunState:
@@ -600,7 +600,7 @@ async def test_a_fork_that_broke_off_is_completed_under_its_id() -> None:
         await coordinator.fork("r", "c", new_id="f")
 
 
-async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_goes_on() -> None:
+async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_continues() -> None:
     chain = Chain()
     chain.block = False
     chain.store = store = FailingStore()

@@ -296,10 +296,10 @@ async def test_a_rejected_result_reaches_the_step_with_its_hint_and_is_not_recor
     assert [entry.detail.split(" in ")[0] for entry in entries if entry.kind == "called"] == [
         "fetch",
         "fetch",
-    ]  # what it went on after, too
+    ]  # what it continued after, too
 
 
-async def test_an_error_that_the_step_goes_on_after_is_recorded_and_another_one_is_not() -> None:
+async def test_an_error_that_the_step_continues_after_is_recorded_and_another_one_is_not() -> None:
     tried: list[str] = []
 
     def broken(name: str) -> str:
@@ -393,7 +393,7 @@ async def test_an_effect_whose_end_is_missing_is_repeated_with_its_key_and_else_
         assert ("none" in keys) is not keyed
 
 
-async def test_a_question_parks_the_run_and_its_answer_lets_the_step_go_on_without_repeating_anything() -> None:
+async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_without_repeating_anything() -> None:
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
@@ -742,7 +742,7 @@ async def test_a_pipeline_that_runs_itself_comes_to_an_end() -> None:
     await coordinator.close()
 
 
-async def test_steps_that_run_ahead_of_commits_can_call() -> None:
+async def test_steps_that_speculate_can_call() -> None:
     desk = Desk()
 
     async def work(ctx: StepContext) -> str:
@@ -893,7 +893,7 @@ async def test_what_a_child_has_cost_counts_once_also_where_nobody_heard_how_it_
 
 
 class _Witness(InMemoryCheckpointStore):
-    """Notes which children had been told to end when the end of a run came to stand in its log."""
+    """Notes which children had been asked to end when the end of a run came to stand in its log."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -907,8 +907,8 @@ class _Witness(InMemoryCheckpointStore):
 
 
 @pytest.mark.parametrize("end", ["succeeded", "failed", "cancelled"])
-async def test_a_run_ends_after_its_children_were_told_to(end: str) -> None:
-    """So a process that dies at that moment leaves none behind: whoever goes on with the run tells them again."""
+async def test_a_run_ends_after_its_children_were_asked_to(end: str) -> None:
+    """So a process that dies at that moment leaves none behind: the next owner tells them again."""
     desk, begun = Desk(), asyncio.Event()
     desk.store = _Witness()
 

@@ -44,7 +44,7 @@ ASKS = "approval:date (editor rejects it, the step insists on it: the year is mi
 
 
 def editor(name: str = "editor") -> Verifier:
-    """Somebody with an opinion."""
+    """A person with an opinion."""
 
     def judge(request: VerifyInput) -> VerificationResult:
         return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the year is missing") if request.step.name == "date" else _OK
@@ -100,7 +100,7 @@ async def test_a_vote_that_comes_out_alike_insists() -> None:
     assert attempts == [0, 0, 1, 1]
 
 
-async def test_a_background_run_goes_on_when_somebody_has_decided() -> None:
+async def test_a_background_run_continues_when_a_person_has_decided() -> None:
     coordinator, _ = dates(editor())
     async with coordinator:
         handle = await coordinator.submit(Task("t", id="r"))

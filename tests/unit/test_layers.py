@@ -107,7 +107,7 @@ LAZY = {
 }
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_ROOMS = {"actors", "cluster"}
-# The adapter of each is a file that is imported when somebody asks for it.
+# The adapter of each is a file that is imported when it is asked for.
 AGENT_FRAMEWORKS = set(
     "agents crewai google langchain_core langgraph llama_index mcp pydantic_ai pydantic_core smolagents workflows".split()
 )
@@ -118,7 +118,7 @@ IMPURE = {
     "shutil", "signal", "socket", "subprocess", "sys", "tempfile", "threading", "time", "urllib", "uuid", "warnings",
 }  # fmt: skip
 
-# The names of the `agentraft` SDK. What we add to them stands in OURS; whoever changes either changes what users can rely on.
+# The names of the `agentraft` SDK. What we add to them stands in OURS; a change of either changes what users can rely on.
 SDK = {
     "AgentRaftConfig",
     "AgentRaftError",

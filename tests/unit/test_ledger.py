@@ -456,7 +456,7 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
             await audit_file(text)
 
 
-async def test_an_audit_of_a_run_that_goes_on_meanwhile_finds_nothing_wrong(store: InMemoryCheckpointStore) -> None:
+async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
     ledger = Ledger(store, limits=QUICK)
     plain, calls = store.read, []
@@ -528,7 +528,7 @@ async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryChe
     await ledger.close()
 
 
-async def test_a_slow_onlooker_is_told_to_list_anew(store: InMemoryCheckpointStore) -> None:
+async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointStore) -> None:
     ledger = Ledger(store, limits=QUICK)
     ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.0
     async with asyncio.timeout(10):
@@ -572,7 +572,7 @@ async def judged(ledger: Ledger) -> dict[str, int]:
     return {score.verifier: score.judged for score in scores}
 
 
-async def test_the_scores_are_those_of_all_runs_whoever_looked_on(store: InMemoryCheckpointStore) -> None:
+async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator, ledger = chain(store, verifier=judge, failure_threshold=1_000), Ledger(store, limits=QUICK)
     for number in range(250):
@@ -607,7 +607,7 @@ async def test_verdicts_of_a_run_that_is_tried_again_count_once(store: InMemoryC
     assert await judged(ledger) == await judged(ledger) == {"judge": 1}
 
 
-async def test_scores_go_on_where_the_store_broke_off(store: InMemoryCheckpointStore) -> None:
+async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpointStore) -> None:
     coordinator, ledger, reads = chain(store, steps=1), Ledger(store, limits=QUICK), []
     for number in range(150):
         await coordinator.run(Task("t", id=f"r{number}"))
@@ -625,7 +625,7 @@ async def test_scores_go_on_where_the_store_broke_off(store: InMemoryCheckpointS
     assert sum((await judged(ledger)).values()) == 150
 
 
-async def test_scores_that_take_long_are_told_as_far_as_they_are_counted(store: InMemoryCheckpointStore) -> None:
+async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(store: InMemoryCheckpointStore) -> None:
     ledger, may_read = Ledger(store, limits=QUICK), asyncio.Event()
     await chain(store, steps=1).run(Task("t", id="r"))
     plain = store.read

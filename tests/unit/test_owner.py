@@ -30,7 +30,7 @@ async def test_who_comes_when_a_late_renewal_has_just_ended_late_asks_again_and_
 
         async def renew_lease(self, owner_id: str, ttl_s: float) -> None:
             self.asked += 1
-            if self.asked == 2:  # it takes longer than the lease is fresh, and somebody else comes before it is seen to have ended
+            if self.asked == 2:  # it takes longer than the lease is fresh, and another process comes before it is seen to have ended
                 clock.now += TTL_S
                 others.append(asyncio.create_task(owner.alive()))
 

@@ -47,7 +47,7 @@ def test_outputs_that_pile_up_are_appended_part_by_part(size: int, monkeypatch: 
         beside |= {name for name, _ in ready.blobs}
         for commit in [record for record in ready.decided if isinstance(record, StepCommitted)]:
             assert commit.output.data is not None or commit.output.digest in beside
-        state = fold(RUN, log)  # a run whose owner dies between two parts goes on from here
+        state = fold(RUN, log)  # a run whose owner dies between two parts continues from here
         assert (state.head, ready.outcome) == (ready.new_head, "succeeded" if state.finished else "")
     assert fold(RUN, log) == run.machine.state
     assert run.machine.state.finished is not None

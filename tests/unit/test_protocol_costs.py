@@ -35,7 +35,7 @@ def test_an_unknown_price_ends_a_money_budget() -> None:
         assert advice in finished.error.message
 
 
-def test_an_unknown_price_costs_what_was_set_aside_for_it() -> None:
+def test_an_unknown_price_costs_what_was_reserved_for_it() -> None:
     run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), first=None, second=None, third=None)
     for _ in range(2):
         call = run._next(type(run.open[0])).call  # type: ignore[union-attr]
@@ -49,7 +49,7 @@ UNPRICED = Cost(10, None)
 
 
 def unpriced(**steps: StepSpec | None) -> ScriptedRun:
-    """A run under $10, with $1 set aside for each attempt."""
+    """A run under $10, with $1 reserved for each attempt."""
     return ScriptedRun(policies(usd=10.0, reserve=(0, 1.0, 0.0)), **steps)
 
 
@@ -58,7 +58,7 @@ def returns_unpriced(run: ScriptedRun) -> ScriptedRun:
 
 
 def assert_charged(run: ScriptedRun, usd: float) -> None:
-    """`usd` without what is set aside for the attempt that is under way."""
+    """`usd` without what is reserved for the attempt that is under way."""
     state = run.machine.state
     assert state.finished is None
     assert state.cost.usd is None
@@ -79,20 +79,20 @@ def test_an_unknown_price_is_charged_once_when_the_verifier_fails_in_between() -
     assert_charged(run.passes(), 1.0)
 
 
-def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_set_aside_for_one() -> None:
+def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_reserved_for_one() -> None:
     run = unpriced(first=None, second=None)
     run.feed(StepReturned(run._next(RunStep).call, b"one", Cost(10, 0.5))).answers(VerificationResult.fault("down", verifier="v1"))
     run.feed_tick(10.0).answers(VerificationResult.ok(verifier="v1", cost=UNPRICED))
     assert_charged(run, 1.5)
 
 
-def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_set_aside_for_it() -> None:
+def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_for_it() -> None:
     run = unpriced(only=None)
     run.feed(StepRaised(run._next(RunStep).call, FailureCause.TIMED_OUT, "it did not return", UNPRICED))
     assert_charged(run, 1.0)
 
 
-def test_samples_of_unknown_price_are_charged_what_was_set_aside_for_each() -> None:
+def test_samples_of_unknown_price_are_charged_what_was_reserved_for_each() -> None:
     run = unpriced(vote=StepSpec("vote", (), ahead_by=3, samples_max=9), last=None)
     for _ in range(3):
         returns_unpriced(run)
@@ -133,7 +133,7 @@ def test_a_late_reply_counts_against_the_budget_of_the_next_owner_too() -> None:
     assert ended_by(run) == "tokens"
 
 
-def test_an_unknown_price_that_comes_late_costs_what_is_set_aside_for_one() -> None:
+def test_an_unknown_price_that_comes_late_costs_what_is_reserved_for_one() -> None:
     run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), only=None)
     call = run.open[0].call  # type: ignore[union-attr]
     run.loses_worker().feed(StepReturned(call, b"late", Cost(5, None, 0.0, 0.1)))
@@ -145,7 +145,7 @@ def test_an_unknown_price_that_comes_late_costs_what_is_set_aside_for_one() -> N
     assert not run.machine.state.finished.error
 
 
-def test_what_is_set_aside_for_a_lost_worker_stays_charged() -> None:
+def test_what_is_reserved_for_a_lost_worker_stays_charged() -> None:
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), only=None)
     for _ in range(4):
         run.loses_worker()
@@ -156,7 +156,7 @@ def test_what_is_set_aside_for_a_lost_worker_stays_charged() -> None:
     assert state.charged.tokens == 43
 
 
-def test_what_is_set_aside_for_a_sample_that_took_too_long_stays_charged() -> None:
+def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> None:
     vote = StepSpec("vote", (), ahead_by=2, samples_max=6)
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), vote=vote, last=None)
     late = run._next(RunStep).call
@@ -181,7 +181,7 @@ def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_
         assert run.machine.state.finished is not None
 
 
-def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_set_aside_for_its_attempt() -> None:
+def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_reserved_for_its_attempt() -> None:
     run = ScriptedRun(policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None)
     run.returns("one", tokens=10)
     asked = next(one for one in run.open if isinstance(one, Verify))

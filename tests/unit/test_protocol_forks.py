@@ -1,4 +1,4 @@
-"""What a fork takes over from its origin's log, and may go on with."""
+"""What a fork takes over from its origin's log, and may resume."""
 
 from __future__ import annotations
 

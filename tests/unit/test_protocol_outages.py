@@ -59,7 +59,7 @@ def test_waiting_costs_no_retry_and_is_1_to_60_seconds_apart() -> None:
         (Outage(FaultKind.QUOTA, True, "api.example", has_answered=True), 60.0),
     ],
 )
-def test_after_a_while_the_run_is_parked_for_whoever_resumes_it(outage: Outage, limit_s: float) -> None:
+def test_after_a_while_the_run_is_parked_for_a_resume(outage: Outage, limit_s: float) -> None:
     run = finds_away(ScriptedRun(only=None), outage)
     began = run.now
     while run.machine.wake_at is not None:
@@ -141,7 +141,7 @@ def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
     assert (state.finished.outcome, state.attempts_started, state.charged.tokens) == ("succeeded", 1, 13 * 3 + 5)
 
 
-def test_a_vote_goes_on_with_the_samples_that_it_has() -> None:
+def test_a_vote_continues_with_the_samples_that_it_has() -> None:
     run = ScriptedRun(only=StepSpec("only", (), ahead_by=2, samples_max=2)).returns("one")
     finds_away(run)
     assert run.machine.attempts[0].phase is Phase.AWAY

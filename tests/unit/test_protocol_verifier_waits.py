@@ -1,4 +1,4 @@
-"""A run whose verifier names a time, needs somebody's help, or just failed: when it is asked again, and what the log says meanwhile."""
+"""A run whose verifier names a time, needs a person's help, or just failed: when it is asked again, and what the log says meanwhile."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_asking_again_and_again_adds_nothing_to_the_log() -> None:
     assert not any(isinstance(decode_record(stored), RunResumed) for stored in run.log)
 
 
-def test_a_wait_goes_on_when_its_reason_changes() -> None:
+def test_a_wait_continues_when_its_reason_changes() -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=60.0))
     began_at = run.now
     run.feed_tick(70.0).answers(fault(FaultKind.CLOSED, 60.0))

@@ -1,4 +1,4 @@
-"""Lanes without a network: room, leave, pauses, and the threads of packages that block."""
+"""Rate limiters without a network: room, leave, pauses, and the threads of packages that block."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_
     assert (limiter.in_flight, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
 
 
-async def test_whoever_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
+async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
     limiter, gate, guard = RateLimiter("p:m", LIMITS), asyncio.Event(), Guard()
     asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)

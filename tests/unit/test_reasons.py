@@ -1,4 +1,4 @@
-"""Why something happened reaches whoever asks: the log of the program, events, results, and what `Ledger` shows."""
+"""Why something happened reaches every reader: the log of the program, events, results, and what `Ledger` shows."""
 
 from __future__ import annotations
 

@@ -54,7 +54,7 @@ class Invoices:
         return f"{ctx.step_name} is done"
 
 
-async def test_it_goes_on_where_it_failed_with_the_same_keys_and_fresh_retries() -> None:
+async def test_it_continues_where_it_failed_with_the_same_keys_and_fresh_retries() -> None:
     scene = Invoices()
     coordinator = scene.coordinator()
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
@@ -110,7 +110,7 @@ async def test_another_pipeline_cannot_try_it_again_and_leaves_it_as_it_was() ->
     assert (await scene.coordinator().result("r")).status == "failed"
 
 
-async def test_what_was_spent_counts_on_and_a_larger_budget_lets_it_go_on() -> None:
+async def test_what_was_spent_counts_on_and_a_larger_budget_lets_it_continue() -> None:
     scene = Invoices(budget=Budget(tokens=25, attempts=20, reserve=Cost(10)), max_retries=9)
     scene.repaired = True
     coordinator = scene.coordinator(*(Step(name, scene.work) for name in ("file", "mail")))
@@ -135,7 +135,7 @@ async def test_an_output_is_judged_again_since_the_verifier_may_have_been_repair
     assert (await coordinator.retry("r")).success
 
 
-async def test_a_cancelled_run_goes_on() -> None:
+async def test_a_cancelled_run_continues() -> None:
     scene = Invoices(verifier=CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "v"))
     coordinator = scene.coordinator()
     await coordinator.run(Task("t", id="r"))

@@ -118,7 +118,7 @@ async def test_a_run_whose_log_has_expired_is_known_by_its_task() -> None:
         await coordinator(store, pipeline).run(Task("Another", id="r"))
 
 
-async def test_a_run_of_an_earlier_release_goes_on() -> None:
+async def test_a_run_of_an_earlier_release_continues() -> None:
     """Its log has the first kind of fingerprint, and the store the first kind of admission."""
     store, task = InMemoryCheckpointStore(), task_record(TASK, QUICK)
     plan = plan_of_pipeline(steps(), RulesVerifier(), RunSettings(limits=QUICK))

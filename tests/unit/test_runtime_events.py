@@ -265,7 +265,7 @@ async def test_a_steps_own_breaker_needs_three_runs() -> None:
     assert [calls.count(f"r{n}") for n in range(4)] == [5, 5, 1, 0]
 
 
-async def test_runs_park_at_an_open_breaker_and_go_on_after_its_cooldown() -> None:
+async def test_runs_park_at_an_open_breaker_and_continue_after_its_cooldown() -> None:
     breaker = CircuitBreaker(failure_threshold=1, cooldown_seconds=0.15)
     events: list[Event] = []
     verifier = MockVerifier({"one": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
@@ -378,7 +378,7 @@ async def test_a_users_own_store_follows_a_rollback() -> None:
     assert store.seen == ["one", "back to -1", "one", "two"]
 
 
-async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other_steps_go_on(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other_steps_continue(caplog: pytest.LogCaptureFixture) -> None:
     class LogSoFar:
         async def read(self, run_id: str, start: int, count: int) -> list[bytes]:
             return log[start : start + count]

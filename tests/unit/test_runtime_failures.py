@@ -95,7 +95,7 @@ async def test_what_a_thread_raises_never_ends_the_event_loop(error: BaseExcepti
     assert type(error).__name__ in result.error
 
 
-async def test_a_step_that_recovers_is_told_that_the_attempt_before_stopped() -> None:
+async def test_a_step_that_recovers_learns_that_the_attempt_before_stopped() -> None:
     hints: list[str | None] = []
 
     def flaky(ctx: StepContext) -> str:
@@ -375,7 +375,7 @@ async def test_a_verifier_that_fails_is_never_a_pass_nor_billed_to_the_agent(ans
     assert nothing_is_left()
 
 
-async def test_a_run_without_a_verifier_goes_on_when_there_is_one_without_running_the_step_again() -> None:
+async def test_a_run_without_a_verifier_continues_when_there_is_one_without_running_the_step_again() -> None:
     calls: list[int] = []
     broken = True
 

@@ -1,4 +1,4 @@
-"""Runs whose steps find a service away: they wait and go on by themselves."""
+"""Runs whose steps find a service away: they wait and continue by themselves."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
     assert ran[0] < provider.is_back_at
 
 
-async def test_steps_that_vote_and_run_ahead_keep_their_budget_of_attempts() -> None:
+async def test_steps_that_vote_and_speculate_keep_their_budget_of_attempts() -> None:
     provider = Provider(away_s=1.0)
     steps = [Step(name, provider, pure=True, samples=AheadBy(2)) for name in ("one", "two", "three")]
     async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", speculate_max=2, budget=Budget(attempts=6)) as coordinator:
@@ -80,7 +80,7 @@ async def test_a_mistake_in_the_code_still_fails_every_run_at_once() -> None:
     assert time.monotonic() - began < 5.0
 
 
-async def test_a_run_that_has_waited_long_enough_says_for_what_and_goes_on_when_it_is_resumed() -> None:
+async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_when_it_is_resumed() -> None:
     provider = Provider(away_s=1.0)
     async with wrap(Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory", outage_s=0) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))

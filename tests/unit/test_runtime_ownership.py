@@ -112,7 +112,7 @@ async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_
     store.table.leases.clear()
     assert (await there.resume("r")).success
     owner._renewed_at -= 2 * LIMITS.lease_ttl_s
-    engine._tick()  # it goes on: the time of its retry has come
+    engine._tick()  # it continues: the time of its retry has come
     assert (await first).success
     assert ran == ["here 0", "there 1"]
 

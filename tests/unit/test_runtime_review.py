@@ -303,7 +303,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(caplog: pytest.Lo
     assert most <= 2
 
 
-# --- between the lives of a run ----------------------------------------------------------------------------------------------
+# --- between the epochs of a run ---------------------------------------------------------------------------------------------
 
 
 class Outage(InMemoryCheckpointStore):
@@ -369,7 +369,7 @@ class Rewound:
         self.store.table.runs["r"] = copy.deepcopy(self.before[0])
 
 
-async def test_a_log_that_lost_its_tail_between_two_lives_parks_the_run() -> None:
+async def test_a_log_that_lost_its_tail_between_two_epochs_parks_the_run() -> None:
     scene = Rewound()
     await scene.coordinator.run(Task("t", id="r"))
     scene.lose_the_tail()
@@ -384,7 +384,7 @@ async def test_a_submitted_run_whose_log_lost_its_tail_is_given_back() -> None:
     async with scene.coordinator as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: scene.store.table.runs["r"].status == "parked")
-        await handle.approve("asked")  # so that it has news to look at, and finds another log
+        await handle.approve("asked")  # so that it has a change to look at, and finds another log
         inbox = dict(scene.store.table.runs["r"].inbox)
         scene.lose_the_tail()
         scene.store.table.runs["r"].inbox = inbox
@@ -424,7 +424,7 @@ async def test_a_waiter_that_gives_up_takes_nothing_from_the_run_it_waited_for()
     assert (await scene.coordinator.resume("r")).error_kind == "LogRewound"
 
 
-async def test_waiting_for_a_run_of_another_coordinator_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_waiting_for_a_run_of_another_coordinator_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     gate = asyncio.Event()
 
     async def slow(ctx: StepContext) -> str:
@@ -571,7 +571,7 @@ async def test_a_finished_run_tells_its_events_again() -> None:
     assert (first[0].type, first[-1].type) == (EventType.RUN_START, EventType.RUN_SUCCESS)
 
 
-async def test_a_run_starts_once_and_every_later_life_says_where_it_goes_on() -> None:
+async def test_a_run_starts_once_and_every_later_epoch_says_where_it_continues() -> None:
     store, seen = InMemoryCheckpointStore(), []
     pipeline = Pipeline([Step("a", lambda ctx: 1), Step("b", lambda ctx: 1, needs_approval=True)])
     async with wrap(pipeline, store=store, limits=QUICK, on_event=seen.append) as coordinator:

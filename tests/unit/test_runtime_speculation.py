@@ -1,4 +1,4 @@
-"""Running ahead in one process: the same results in fewer appends, and nothing that a step or a verifier could tell apart."""
+"""Speculation in one process: the same results in fewer appends, and nothing that a step or a verifier could tell apart."""
 
 from __future__ import annotations
 
@@ -67,14 +67,14 @@ async def test_the_result_is_the_same_and_the_appends_are_fewer() -> None:
     assert (len(one.entries), len(many.entries)) == (STEPS + 1, 4)  # 9, 9 and 2 steps, and the claim
 
 
-async def test_steps_that_do_not_say_pure_never_run_ahead() -> None:
+async def test_steps_that_do_not_say_pure_never_speculate() -> None:
     store = CountingStore()
     await run(counting(pure=False), store)
     assert len(store.entries) == STEPS + 1
 
 
 @pytest.mark.parametrize("words", [{"needs_approval": True}, {"approve_before": True}, {"num_cpus": 2.0}])
-def test_what_waits_or_belongs_elsewhere_does_not_run_ahead(words: dict[str, Any]) -> None:
+def test_what_waits_or_belongs_elsewhere_does_not_speculate(words: dict[str, Any]) -> None:
     pipeline = Pipeline([Step("a", add, pure=True), Step("b", add, pure=True, **words), Step("c", add, pure=True)])
     plan = plan_of_pipeline(pipeline, RulesVerifier(), RunSettings(speculate_max=3))
     assert [spec.ahead for spec in plan.spec.block] == [False, False, False]
@@ -86,7 +86,7 @@ def test_a_bound_that_cannot_be_is_refused() -> None:
             wrap(counting(), verifier=RulesVerifier(), speculate_max=wrong)
 
 
-async def test_a_rejected_step_is_told_why_and_what_was_built_on_it_is_made_anew() -> None:
+async def test_a_rejected_step_learns_why_and_what_was_built_on_it_is_made_anew() -> None:
     ran: Counter[tuple[str, int]] = Counter()
 
     async def step(ctx: StepContext) -> int:
@@ -118,7 +118,7 @@ async def test_verifiers_and_steps_see_ancestors_that_are_not_committed_yet() ->
     assert (await run(counting(step), verifier=CallableVerifier(whole))).output == STEPS
 
 
-async def test_a_step_that_raises_ahead_is_not_billed_until_it_is_its_turn() -> None:
+async def test_a_step_that_raises_in_speculation_is_not_billed_until_it_is_its_turn() -> None:
     raised = 0
 
     async def step(ctx: StepContext) -> int:
@@ -133,10 +133,10 @@ async def test_a_step_that_raises_ahead_is_not_billed_until_it_is_its_turn() -> 
     result = await run(counting(step), store)
     assert result.success
     assert [record.step for record in await records(store) if isinstance(record, AttemptFailed)] == [5]
-    assert result.cost.tokens == STEPS + 2  # what it spent ahead is booked all the same
+    assert result.cost.tokens == STEPS + 2  # what it spent in speculation is booked all the same
 
 
-async def test_a_step_that_overruns_its_time_ahead_is_asked_for_again() -> None:
+async def test_a_step_that_overruns_its_time_in_speculation_is_asked_for_again() -> None:
     tries = 0
 
     async def step(ctx: StepContext) -> int:
@@ -153,7 +153,7 @@ async def test_a_step_that_overruns_its_time_ahead_is_asked_for_again() -> None:
     assert [(record.step, record.cause) for record in await records(store) if isinstance(record, AttemptFailed)] == [(2, "timed_out")]
 
 
-async def test_sync_steps_run_ahead_in_their_threads() -> None:
+async def test_sync_steps_speculate_in_their_threads() -> None:
     store = CountingStore()
     result = await run(counting(lambda ctx: before(ctx) + 1), store)
     assert (result.output, len(store.entries)) == (STEPS, 4)
@@ -174,7 +174,7 @@ async def test_votes_are_held_where_the_samples_are_made() -> None:
     assert samples == Counter({f"add[{n}]": 2 for n in range(STEPS)}) + Counter({"add[4]": 1, "add[6]": 2})
 
 
-async def test_under_a_budget_no_more_samples_are_drawn_than_were_set_aside_for() -> None:
+async def test_under_a_budget_no_more_samples_are_drawn_than_were_reserved_for() -> None:
     drawn = 0
 
     async def step(ctx: StepContext) -> int:
@@ -188,7 +188,7 @@ async def test_under_a_budget_no_more_samples_are_drawn_than_were_set_aside_for(
     assert again.error_kind == "BudgetExhausted"
 
 
-async def test_a_run_ahead_ends_when_its_outputs_are_too_many_bytes() -> None:
+async def test_speculation_ends_when_its_outputs_are_too_many_bytes() -> None:
     async def step(ctx: StepContext) -> str:
         return "x" * 1_000
 
@@ -197,7 +197,7 @@ async def test_a_run_ahead_ends_when_its_outputs_are_too_many_bytes() -> None:
     assert max(len(entry.records) for entry in store.entries) == 3
 
 
-async def test_a_run_ahead_that_is_called_off_books_all_that_it_has_spent() -> None:
+async def test_speculation_that_is_called_off_books_all_that_it_has_spent() -> None:
     under_way = asyncio.Event()
 
     async def step(ctx: StepContext) -> int:
@@ -218,7 +218,7 @@ async def test_a_run_ahead_that_is_called_off_books_all_that_it_has_spent() -> N
     await coordinator.close()
 
 
-async def test_a_drained_run_goes_on_from_its_last_commit() -> None:
+async def test_a_drained_run_continues_from_its_last_commit() -> None:
     under_way, drop_taken_over = asyncio.Event(), asyncio.Event()
     ran: Counter[str] = Counter()
 

@@ -276,7 +276,7 @@ async def test_lower_steps_need_none_and_every_tier_that_may_judge_high_ones_doe
         await run(HIGH, tiers, require_calibration=FRESH)
 
 
-async def test_one_that_becomes_too_old_while_runs_go_on_lets_no_high_step_pass(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     model = Model()
     verifier = judge(model, calibration=await calibration(Model()))
     coordinator = wrap(Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH)

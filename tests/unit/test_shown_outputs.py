@@ -82,7 +82,7 @@ class Names(dict[str, Any]):
 
 
 def read_back(text: str, *, is_text: bool) -> Any:
-    """The value that somebody reads who knows Python."""
+    """The value that a person reads who knows Python."""
     return text if is_text else eval(text, {"__builtins__": {}}, Names(NAMES))
 
 

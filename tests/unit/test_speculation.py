@@ -1,4 +1,4 @@
-"""Steps that run ahead of commits: only those that may, only as far as they may, and nothing of them counts before its turn."""
+"""Steps that speculate: only those that may, only as far as they may, and nothing of them counts before its turn."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def kinds(run: ScriptedRun) -> list[str]:
 # --- how far, and which ----------------------------------------------------------------------------------------------------
 
 
-def test_a_worker_is_asked_for_as_many_steps_as_may_run_ahead() -> None:
+def test_a_worker_is_asked_for_as_many_steps_as_may_speculate() -> None:
     assert only(ScriptedRun(policies(3), **chain(9)), RunStep).ahead == 3  # type: ignore[union-attr]
     assert only(ScriptedRun(policies(30), **chain(9)), RunStep).ahead == 8  # type: ignore[union-attr]
     assert only(ScriptedRun(policies(0), **chain(9)), RunStep).ahead is None  # type: ignore[union-attr]
@@ -62,19 +62,19 @@ def test_a_worker_is_asked_for_as_many_steps_as_may_run_ahead() -> None:
     ],
     ids=["has effects", "waits for a person", "needs more than the step before it"],
 )
-def test_nothing_runs_ahead_of_what_may_not(third: StepSpec) -> None:
+def test_nothing_speculates_past_what_may_not(third: StepSpec) -> None:
     run = ScriptedRun(policies(5), **chain(2), s2=third, s3=StepSpec("s3", (2,), ahead=True))
     assert only(run, RunStep).ahead in {1, None}  # type: ignore[union-attr]  # a step with two children does not say which is next
 
 
-def test_a_step_that_has_failed_before_does_not_run_ahead() -> None:
+def test_a_step_that_has_failed_before_does_not_speculate() -> None:
     run = ScriptedRun(policies(3), **chain(4)).runs_ahead("0", "1", "2").judges(True, False)
     assert only(run, RunStep).attempt == 1  # type: ignore[union-attr]  # it has a hint and a number of its own
     run.returns("1!").rejects()
     assert only(run, RunStep).attempt == 2  # type: ignore[union-attr]
 
 
-def test_a_step_without_time_out_does_not_run_ahead_of_one_that_has_one() -> None:
+def test_a_step_without_time_out_does_not_speculate_past_one_that_has_one() -> None:
     run = ScriptedRun(policies(3), a=StepSpec("a", (), timeout_s=5.0), b=StepSpec("b", (0,), ahead=True))
     assert only(run, RunStep).ahead is None  # type: ignore[union-attr]
 
@@ -115,7 +115,7 @@ def test_a_worker_may_do_less_and_is_asked_for_the_rest() -> None:
     assert only(run, RunStep).step == 3  # type: ignore[union-attr]
 
 
-def test_an_output_that_was_made_from_another_one_than_stands_before_it_is_thrown_away() -> None:
+def test_an_output_that_was_made_from_another_one_than_stands_before_it_is_discarded() -> None:
     run = ScriptedRun(policies(3), **chain(3))
     call = run._next(RunStep).call  # type: ignore[union-attr]
     astray = StepSamples(((b"1", 1),), 1, digest(b"another 0"))
@@ -125,7 +125,7 @@ def test_an_output_that_was_made_from_another_one_than_stands_before_it_is_throw
     assert only(run, RunStep).step == 1  # type: ignore[union-attr]
 
 
-def test_a_fault_keeps_what_ran_ahead_and_a_verifier_that_stays_away_drops_it() -> None:
+def test_a_fault_keeps_speculative_work_and_a_verifier_that_stays_away_drops_it() -> None:
     run = ScriptedRun(policies(3, verifier_faults_max=2), **chain(3)).runs_ahead("0", "1", "2")
     run.answers(VerificationResult.fault("down", verifier="v1")).feed(Tick(), 60.0)
     assert len(only(run, Verify).ahead) == 2  # type: ignore[union-attr]
@@ -154,7 +154,7 @@ def test_the_machine_counts_the_votes_that_a_worker_held() -> None:
     assert (run.machine.state.committed, only(run, RunStep).step) == (2, 2)  # type: ignore[union-attr]
 
 
-def test_what_ran_ahead_of_an_undecided_vote_is_paid_for() -> None:
+def test_speculation_on_an_undecided_vote_is_paid_for() -> None:
     run = ScriptedRun(policies(3, budget=BudgetSpec(tokens=1_000, reserve=(10, 0.0, 0.0))), **chain(2, ahead_by=2, samples_max=8))
     astray = StepSamples(((b"1", 2),), 2, digest(b"0?"), Cost(8))
     run.feed(SpeculationReturned(run._next(RunStep).call, (StepSamples(((b"0", 1), (b"0?", 1)), 2, b"", Cost(8)), astray)))  # type: ignore[union-attr]
@@ -187,7 +187,7 @@ def test_after_a_lost_worker_the_step_runs_alone() -> None:
     assert only(run, RunStep).ahead == 2  # type: ignore[union-attr]
 
 
-def test_a_new_owner_knows_nothing_of_what_ran_ahead() -> None:
+def test_a_new_owner_knows_nothing_of_speculative_work() -> None:
     run = ScriptedRun(policies(3), **chain(4)).runs_ahead("0", "1", "2", "3")
     run.claim()
     asked = only(run, RunStep)
@@ -195,7 +195,7 @@ def test_a_new_owner_knows_nothing_of_what_ran_ahead() -> None:
     assert kinds(run) == ["RunAdmitted", "OwnerClaimed", "OwnerClaimed"]
 
 
-def test_a_cancelled_run_books_what_ran_ahead() -> None:
+def test_a_cancelled_run_books_speculative_work() -> None:
     run = ScriptedRun(policies(3), **chain(4)).runs_ahead("0", "1", "2", "3", tokens=5).says("cancel")
     assert any(isinstance(command, CancelAttempt) for command in run.open)
     assert run.machine.state.cost.tokens == 20
@@ -220,7 +220,7 @@ def granted(run: ScriptedRun, count: int) -> ScriptedRun:
     return run
 
 
-def test_every_step_that_runs_ahead_has_a_permit_of_its_own() -> None:
+def test_every_step_that_speculates_has_a_permit_of_its_own() -> None:
     run = ScriptedRun(policies(2, breaker=True), **chain(3))
     assert only(run, AcquirePermit).attempt_id == f"{RUN}/0/0/0"  # type: ignore[union-attr]
     granted(run, 3)
@@ -231,7 +231,7 @@ def test_every_step_that_runs_ahead_has_a_permit_of_its_own() -> None:
     assert sorted(outcomes) == ["failure", "released", "success"]
 
 
-def test_a_denied_permit_ends_the_run_ahead_and_not_the_attempt() -> None:
+def test_a_denied_permit_ends_speculation_and_not_the_attempt() -> None:
     run = granted(ScriptedRun(policies(2, breaker=True), **chain(3)), 2).denies_permit(30.0)
     assert only(run, RunStep).ahead == 1  # type: ignore[union-attr]
     assert run.machine.state.parked is None
@@ -245,7 +245,7 @@ def budgeted(tokens: int | None = None, attempts: int | None = None, **words: ob
     return ScriptedRun(policies(3, budget=budget), **chain(4, **words))
 
 
-def test_a_budget_sets_aside_for_each_attempt_before_it_runs_ahead() -> None:
+def test_a_budget_reserves_for_each_attempt_before_it_speculates() -> None:
     run = budgeted(tokens=1_000)
     started = [decode_record(one) for one in run.log if isinstance(decode_record(one), AttemptStarted)]
     assert [one.step for one in started] == [0, 1, 2, 3]  # type: ignore[union-attr]
@@ -254,13 +254,13 @@ def test_a_budget_sets_aside_for_each_attempt_before_it_runs_ahead() -> None:
     assert run.machine.state.charged.tokens == run.machine.state.cost.tokens == 28
 
 
-def test_a_budget_that_does_not_go_so_far_lets_fewer_steps_run_ahead() -> None:
+def test_a_budget_that_does_not_go_so_far_lets_fewer_steps_speculate() -> None:
     assert only(budgeted(tokens=25), RunStep).ahead == 1  # type: ignore[union-attr]
     assert only(budgeted(attempts=3), RunStep).ahead == 2  # type: ignore[union-attr]
     assert only(budgeted(tokens=69, ahead_by=2, samples_max=4), RunStep).ahead == 2  # type: ignore[union-attr]
 
 
-def test_what_was_thrown_away_costs_what_it_cost() -> None:
+def test_what_was_discarded_costs_what_it_cost() -> None:
     run = budgeted(tokens=1_000).runs_ahead("0", "1", "2", "3", tokens=7).judges(True, False, True, True)
     state = run.machine.state
     assert state.cost.tokens == 28
@@ -268,11 +268,11 @@ def test_what_was_thrown_away_costs_what_it_cost() -> None:
     assert [decode_record(one).settles for one in run.log if isinstance(decode_record(one), CostBooked)] == [((2, 0), (3, 0))]  # type: ignore[union-attr]
 
 
-def test_what_a_lost_worker_ran_ahead_stays_charged() -> None:
+def test_speculation_of_a_lost_worker_stays_charged() -> None:
     run = budgeted(tokens=1_000).loses_worker()
     assert run.machine.state.charged.tokens == 50
     run.returns("0", tokens=7).passes()
-    # Only what is set aside for the step itself is known and given back: 30 for the lost ones stay, 10 of the lost first try too.
+    # Only what is reserved for the step itself is known and given back: 30 for the lost ones stay, 10 of the lost first try too.
     assert run.machine.state.charged.tokens == 40 + 7 + 30
 
 
@@ -284,7 +284,7 @@ def test_what_never_left_settles_nothing_of_what_did_before() -> None:
     assert run.machine.state.charged.tokens == 80
 
 
-def test_a_log_that_sets_aside_for_what_may_not_run_ahead_is_refused() -> None:
+def test_a_log_that_reserves_for_what_may_not_speculate_is_refused() -> None:
     run = budgeted(tokens=1_000)
     for step in (1, 3):
         fold(RUN, [*run.log, encode_record(AttemptStarted(step, 0, 0, 1, Cost(10)))])
@@ -300,7 +300,7 @@ def test_a_commit_out_of_turn_is_refused() -> None:
         fold(RUN, [*run.log[:first], run.log[first + 1]])
 
 
-def test_what_was_judged_ahead_is_not_judged_again() -> None:
+def test_what_was_judged_in_speculation_is_not_judged_again() -> None:
     run = ScriptedRun(policies(3, verifier_faults_max=3), **chain(2)).runs_ahead("0", "1")
     fault = VerificationResult.fault("down", verifier="v1", cost=Cost(2))
     passed = VerificationResult.ok(verifier="v1", cost=Cost(2))
@@ -312,7 +312,7 @@ def test_what_was_judged_ahead_is_not_judged_again() -> None:
     assert run.machine.state.cost.tokens == 6
 
 
-def test_a_verifier_that_failed_ahead_is_asked_again_when_it_says() -> None:
+def test_a_verifier_that_failed_in_speculation_is_asked_again_when_it_says() -> None:
     run = ScriptedRun(policies(3, verifier_hold_s=60.0), **chain(2)).runs_ahead("0", "1")
     later = VerifierFault(FaultKind.RATE_LIMITED, source="v1", retry_after_s=20.0)
     fault = VerificationResult.fault("not now", verifier="v1", failure=later)
@@ -333,6 +333,6 @@ def test_a_verdict_that_is_too_dear_in_company_is_asked_for_alone() -> None:
     run.feed(VerdictReturned(asked.call, passed, ahead=(Verdict(passed), Verdict(short), Verdict(passed))))  # type: ignore[union-attr]
     assert (run.machine.state.committed, only(run, Verify).step) == (2, 2)  # type: ignore[union-attr]
     run.feed(VerdictReturned(run._next(Verify).call, short))  # type: ignore[union-attr]
-    assert (run.machine.state.finished, only(run, Verify).ahead) == (None, ())  # type: ignore[union-attr]  # what ran ahead is given up
+    assert (run.machine.state.finished, only(run, Verify).ahead) == (None, ())  # type: ignore[union-attr]  # speculative work is given up
     run.feed(VerdictReturned(run._next(Verify).call, short))  # type: ignore[union-attr]
     assert run.machine.state.finished is not None

@@ -110,7 +110,7 @@ async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() 
     assert model.asked == 2
 
 
-async def test_steps_that_run_ahead_are_judged_by_their_own_verifier_too() -> None:
+async def test_steps_that_speculate_are_judged_by_their_own_verifier_too() -> None:
     steps = [Step(name, Writer(), pure=True, verifier=wants("thanks") if name == "b" else None) for name in "abc"]
     result = await run(*steps, speculate_max=2)
     assert [(step.name, step.attempts) for step in result.steps] == [("a", 1), ("b", 2), ("c", 1)]
@@ -266,7 +266,7 @@ async def test_a_function_of_the_output_says_which_ones_a_person_must_approve() 
         (lambda output: None, "needs_approval returned None, not True or False"),
     ],
 )
-async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_is_told_why(needs_approval: Any, why: str) -> None:
+async def test_a_function_that_does_not_answer_spares_nobody_and_the_person_learns_why(needs_approval: Any, why: str) -> None:
     store, pipeline = InMemoryCheckpointStore(), Pipeline([Step("pay", pay, needs_approval=needs_approval)])
     first = await wrap(pipeline, verifier=RulesVerifier(), store=store).run(Task("Pay", {"eur": 1}, id="r"))
     assert first.waiting_for == (f"approval:pay ({why})",)

@@ -1,4 +1,4 @@
-"""Logs as JSON: one object a line, with the run and the step that it is about, whoever wrote it."""
+"""Logs as JSON: one object a line, with the run and the step that it is about, from any logger."""
 
 from __future__ import annotations
 

@@ -136,7 +136,7 @@ def test_the_text_is_what_prometheus_reads() -> None:
     assert Meter().text() == ""
 
 
-async def test_nothing_is_collected_before_somebody_asks_for_it() -> None:
+async def test_nothing_is_collected_before_it_is_asked_for() -> None:
     assert collecting() is None
     assert (await wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory").run(Task("goal"))).success
     assert collecting() is None

@@ -95,7 +95,7 @@ async def test_a_step_sees_the_context_of_its_caller_and_nothing_that_another_st
     assert tenant.get() == "acme"
 
 
-async def test_a_step_that_somebody_else_cancels_fails_like_any_other() -> None:
+async def test_a_step_that_another_task_cancels_fails_like_any_other() -> None:
     attempts = []
 
     async def agent(ctx: StepContext) -> str:
@@ -114,7 +114,7 @@ async def test_a_step_that_somebody_else_cancels_fails_like_any_other() -> None:
     assert (attempts, result.steps[0].attempts, result.steps[1].attempts) == ([0, 1], 2, 1)
 
 
-async def test_a_verifier_that_somebody_else_cancels_is_asked_again() -> None:
+async def test_a_verifier_that_another_task_cancels_is_asked_again() -> None:
     class Judge(Verifier):
         asked = 0
 

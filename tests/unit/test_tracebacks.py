@@ -69,7 +69,7 @@ def test_the_line_that_raised_is_named_however_it_got_here(function: Callable[[]
     assert "in share" in text_of(error)
 
 
-def test_of_a_long_chain_the_root_is_told() -> None:
+def test_of_a_long_chain_the_root_is_reported() -> None:
     error = raised_by(share)
     for number in range(9):
         outer = ValueError(f"wrapped {number}")

@@ -1,4 +1,4 @@
-"""Cases out of logs: what a run was told to keep of its rejected outputs, what a verifier was shown, and whose word counts."""
+"""Cases out of logs: what a run was asked to keep of its rejected outputs, what a verifier was shown, and whose word counts."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def nobody_in_rome(request: VerifyInput) -> VerificationResult:
 
 @pytest.mark.parametrize("size", [1, 100_000])
 @pytest.mark.parametrize("kept", [True, False])
-async def test_a_rejected_output_is_a_case_where_its_run_was_told_to_keep_it(kept: bool, size: int) -> None:
+async def test_a_rejected_output_is_a_case_where_its_run_was_asked_to_keep_it(kept: bool, size: int) -> None:
     store = InMemoryCheckpointStore()
     wrong, right = "in Rome " * size, "in Oslo " * size
     drafts = iter([wrong, right, wrong, right])

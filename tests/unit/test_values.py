@@ -461,7 +461,7 @@ async def test_verifier_later_steps_and_result_see_what_was_returned(is_durable:
     assert result.output["at"] + dt.timedelta(days=60) == dt.datetime(2026, 4, 30, 0, 30, tzinfo=moment.tzinfo)
 
 
-async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_is_told_where() -> None:
+async def test_an_output_that_does_not_fit_is_rejected_as_format_and_the_retry_learns_where() -> None:
     hints: list[str | None] = []
     events: list[Event] = []
 
@@ -511,7 +511,7 @@ def test_with_a_class_that_the_module_names_come_the_classes_of_its_fields() -> 
     assert OutputType(scope["draw"]).decode(OutputType(scope["draw"]).encode(drawn)) == drawn
 
 
-async def test_a_step_that_repeats_itself_is_told_the_place_again() -> None:
+async def test_a_step_that_repeats_itself_learns_the_place_again() -> None:
     hints: list[str | None] = []
 
     def extract(ctx: StepContext) -> Invoice:

@@ -189,7 +189,7 @@ def test_a_group_with_several_kinds_of_errors_counts_once_and_one_without_a_verd
     assert (found.recall.of, found.groups) == (4, {"FORMAT": 1, "NONE": 1})
 
 
-def test_cases_without_a_verdict_count_neither_way_and_are_told() -> None:
+def test_cases_without_a_verdict_count_neither_way_and_are_reported() -> None:
     down = VerifierFault(FaultKind.CONNECTION, "no")
     found = measured(judge(Model(down, says(), down, says("GOAL_DRIFT"))), cases(["x", "x"], ["x", "x"]), at_a_time=1)
     assert (found.cases, found.unanswered) == (2, 2)
@@ -197,7 +197,7 @@ def test_cases_without_a_verdict_count_neither_way_and_are_told() -> None:
     assert "without a verdict    2" in found.report()
 
 
-def test_no_more_than_so_many_at_a_time_and_every_one_is_told() -> None:
+def test_no_more_than_so_many_at_a_time_and_every_one_is_reported() -> None:
     busy = most = 0
     told: list[tuple[int, int]] = []
 

@@ -134,7 +134,7 @@ async def test_windows_stop_where_the_allowance_ends() -> None:
     assert (verdict.short_of, model.asked, verdict.cost.tokens) == ("tokens", 2, 2_020)
 
 
-async def test_a_model_without_a_known_price_may_be_asked_under_a_money_budget_only_with_something_set_aside() -> None:
+async def test_a_model_without_a_known_price_may_be_asked_under_a_money_budget_only_with_something_reserved() -> None:
     model = Model()
     verifier = judge(model, prices={})
     refused = await verifier.verify(request(spending=Spending(Allowance(usd=5.0))))

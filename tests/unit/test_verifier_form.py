@@ -268,7 +268,7 @@ class TestSchema:
         assert [(await judge(verifier, text)).reasoning for text in right] == ["it has the required form"] * len(right)
         assert not any([(await judge(verifier, text)).passed for text in wrong])
 
-    async def test_a_text_that_is_neither_is_told_what_is_allowed(self):
+    async def test_a_text_that_is_neither_is_refused_with_what_is_allowed(self):
         hint = (await judge(SchemaVerifier({"enum": ["low", "high", 0]}), "medium")).hint
         assert '["low", "high", 0]' in hint
         assert "not JSON" in hint

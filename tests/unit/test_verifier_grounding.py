@@ -333,7 +333,7 @@ def test_extraction_takes_any_text(text):
 
 
 def test_sources_are_read_in_time_that_grows_with_their_length() -> None:
-    """Whoever writes the page that a step reads could stop the verdict about it."""
+    """The author of the page that a step reads could stop the verdict about it."""
 
     output = 'Anna Smith paid 5 km for A-17, "so to say".'
 

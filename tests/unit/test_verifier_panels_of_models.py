@@ -29,7 +29,7 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 
 def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> None:
-    """Whoever adds a method to `Verifier` finds those here that must pass it on to their members."""
+    """A developer who adds a method to `Verifier` finds those here that must pass it on to their members."""
     every = {name for name in vars(Verifier) if not name.startswith("_")}
     own = {"pass_threshold", "at_threshold", "uncalibrated"}  # of one model; a panel has none
     assert every - set(vars(CachedVerifier)) == set()

@@ -27,7 +27,7 @@ from tests.unit.test_served_models import model
 
 
 class Scripted:
-    """Engines that say what they are told to, and note what they were asked."""
+    """Engines that give scripted answers, and note what they were asked."""
 
     def __init__(self, answer: Any) -> None:
         self.answer = answer
