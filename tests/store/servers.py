@@ -70,6 +70,11 @@ class TestServer:
         except redis.RedisError:
             return False
 
+    def flush(self) -> None:
+        """Delete all keys: a test that lists runs would otherwise read those of all earlier tests."""
+        with self.client() as client:
+            client.flushall()
+
     def signal(self, number: int) -> None:
         assert self.process is not None
         self.process.send_signal(number)
@@ -112,7 +117,7 @@ def free_cluster_port() -> str:
 
 @contextlib.contextmanager
 def running_cluster(primaries: int) -> Iterator[list[TestServer]]:
-    """A cluster without replicas, whose primaries share the slots in equal parts and go on when one of them is away."""
+    """A cluster without replicas, whose primaries share the slots in equal parts and continue when one of them is away."""
     binary = binaries()["bundled"]
     words = {"bind": "127.0.0.1", "cluster_enabled": "yes", "cluster_require_full_coverage": "no"}
     with contextlib.ExitStack() as stack:
