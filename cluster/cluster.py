@@ -54,6 +54,7 @@ class Cluster(ClusterClient):
     def __init__(self, spec: CoordinatorSettings, deployed: Deployment | None, *, owns_ray: bool) -> None:
         """For `launch` and `connect`. `deployed` = the actors that live and end with this object."""
         super().__init__(spec)
+        ray_session.keep_sigterm_graceful()
         self._deployed = deployed
         self._owns_ray = owns_ray
         self._closing = threading.RLock()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import signal
 import socket
+import threading
 import time
 from collections.abc import Iterator
 from typing import Any
@@ -40,6 +42,7 @@ __all__ = [
     "is_running",
     "join",
     "join_named",
+    "keep_sigterm_graceful",
     "may_place_verifiers_first",
     "missing_resources",
     "node_id",
@@ -94,6 +97,14 @@ def join(address: str | None) -> bool:
             "or let Cluster.launch() start one here"
         ) from None
     return True
+
+
+def keep_sigterm_graceful() -> None:
+    """Give SIGTERM back to its Python handler. `ray.init` puts a crash handler before that one, which aborts the process 3 s later, in the
+    middle of a drain. Only the main thread can do this."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if callable(handler) and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGTERM, handler)
 
 
 def stop() -> None:

@@ -133,6 +133,7 @@ def test_programs_that_are_told_to_end_put_their_runs_aside_for_another_cluster(
         codes = [threads.submit(interrupted.end_when_busy, signal.SIGINT), threads.submit(terminated.end_when_busy, signal.SIGTERM)]
     assert codes[0].result() in {-signal.SIGINT, 130}, "".join(interrupted.errors)
     assert codes[1].result() in {signal.SIGTERM, 143}, "".join(terminated.errors)
+    assert "SIGTERM received" not in "".join(terminated.errors), "Ray's crash handler ran; it aborts a drain that takes more than 3 s"
     for program in (interrupted, terminated):
         program.wait_until_gone(60)
     with successor(short_directory) as cluster:
