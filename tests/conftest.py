@@ -24,6 +24,8 @@ os.environ.setdefault("RAY_worker_niceness", "5")
 
 # Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More at a time would starve all others.
 RAY_GROUPS = {
+    "tests/ray/test_programs.py": "own rays",
+    "tests/ray/test_telemetry.py": "own rays",
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",
     "tests/cli/test_cluster_commands.py": "own rays",
@@ -43,12 +45,20 @@ def pytest_collection() -> Iterator[None]:
         gc.enable()
 
 
+def _uses_shared_deployment(item: pytest.Item) -> bool:
+    return "cluster" in getattr(item, "fixturenames", ())
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """In one process, tests on Ray come last. In several, the tests of a file stay together, so that its fixtures are built once."""
 
     def ray_group(item: pytest.Item) -> str | None:
         return next((name for start, name in RAY_GROUPS.items() if item.nodeid.startswith(start)), None)
 
+    # The deployment that tests share costs CPU while it idles: it starts when the other tests of its folder are done.
+    places = [place for place, item in enumerate(items) if item.nodeid.startswith("tests/ray/")]
+    for place, item in zip(places, sorted((items[place] for place in places), key=_uses_shared_deployment), strict=True):
+        items[place] = item
     if "PYTEST_XDIST_WORKER" not in os.environ:
         items.sort(key=lambda item: item.get_closest_marker("ray") is not None)
         return

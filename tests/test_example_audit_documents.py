@@ -17,6 +17,7 @@ from examples.audit_documents.checks import audit_verifier
 from examples.audit_documents.licences import declared_ids, licence_ids
 from examples.audit_documents.pipeline import Audit, audit_of
 from examples.audit_documents.report import publish
+from tests.lean_ray import lean_ray
 
 ROOT = Path(__file__).resolve().parents[1]
 LONG = (
@@ -169,7 +170,7 @@ def run_audit(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[st
 
 def _where(tmp_path: Path) -> dict[str, Any]:
     own = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}  # a Ray of its own, whoever ran before it
-    return {"cwd": tmp_path, "env": {**own, "PYTHONPATH": str(ROOT), "AGENTRAFT_HOME": str(tmp_path / "home")}}
+    return {"cwd": tmp_path, "env": {**own, **lean_ray(), "AGENTRAFT_HOME": str(tmp_path / "home")}}
 
 
 @pytest.mark.server
@@ -203,8 +204,8 @@ def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: sign
         assert process.stdout is not None
         assert any("survey COMMITTED" in line for line in process.stdout)
         process.send_signal(how)  # the files are long: no shard is read by now
-        _, told = process.communicate(timeout=60)
-    assert process.returncode == code, told
+        _, errors = process.communicate(timeout=60)
+    assert process.returncode == code, errors
     resumed = run_audit(tmp_path, str(folder), *where)
     assert resumed.returncode == 0, resumed.stderr
     assert "resuming run" in resumed.stdout
@@ -215,12 +216,12 @@ def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: sign
 def test_wrong_usage_is_told_apart(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
     assert run_audit(tmp_path, "nowhere").returncode == 2
-    told = run_audit(tmp_path, "empty")
-    assert told.returncode == 2
-    assert "holds no files" in told.stderr
-    told = run_audit(tmp_path, str(ROOT / "examples"), "--store", "nonsense")
-    assert told.returncode == 2
-    assert "nonsense" in told.stderr
+    refused = run_audit(tmp_path, "empty")
+    assert refused.returncode == 2
+    assert "holds no files" in refused.stderr
+    refused = run_audit(tmp_path, str(ROOT / "examples"), "--store", "nonsense")
+    assert refused.returncode == 2
+    assert "nonsense" in refused.stderr
     assert "--fresh" in run_audit(tmp_path, "--help").stdout
 
 

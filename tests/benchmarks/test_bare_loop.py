@@ -17,6 +17,7 @@ import pytest
 from agentraft_ray.checkpoint.server_binary import find_server
 from benchmarks.processes import CpuMeter, cpu_s, ray_processes
 from benchmarks.throughput.bare_loop import BATCH_MAX, BareCoordinator, BareWorker, bare_loop
+from tests.lean_ray import lean_ray
 from tests.store.servers import TestServer, running
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -89,7 +90,8 @@ def test_a_cluster_is_measured_beside_the_loop(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"
     words = ["throughput", "--quick", "--runs-at-a-time", "8", "--directory", str(tmp_path / "data"), "--json", str(figures)]
     command = [sys.executable, "-m", "benchmarks", *words]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False)
+    env = os.environ | lean_ray("runtime_env_agent")  # the loop's actors have a runtime environment
+    done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, timeout=240, check=False)
     assert done.returncode == 0, done.stderr
     assert max(len(line) for line in done.stdout.splitlines() if "figures:" not in line) <= 80
     found = json.loads(figures.read_text())

@@ -17,9 +17,10 @@ from typing import Any
 
 import pytest
 
+from tests.lean_ray import lean_ray
+
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.server]
 
-ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 180
 
 
@@ -34,9 +35,9 @@ def place() -> Iterator[Path]:
 def start(place: Path, *words: str) -> subprocess.Popen[str]:
     """A command in `place`, whose Ray, token and store are its own."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "AGENTRAFT_"))}
-    own = {"HOME": str(place), "RAY_TMPDIR": str(place), "RAY_USAGE_STATS_ENABLED": "0", "AGENTRAFT_VERIFIER_PROVIDER": "none"}
+    own = {"HOME": str(place), "RAY_TMPDIR": str(place), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
     command = [sys.executable, "-m", "agentraft_ray.cli", *words, "--json"]
-    env = {**kept, **own, "PYTHONPATH": str(ROOT), "RAY_worker_niceness": "5"}
+    env = {**kept, **own, **lean_ray(), "RAY_worker_niceness": "5"}
     return subprocess.Popen(command, cwd=place, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 

@@ -30,6 +30,7 @@ from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted
 from benchmarks.chaos.campaign import Audited, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing
+from tests.lean_ray import lean_ray
 
 __all__ = ["FAULTS", "Campaign", "Findings"]
 
@@ -63,7 +64,10 @@ class Findings:
 class Campaign:
     """A deployment over the hosts of a network, and the faults. Use it with `with`."""
 
-    def __init__(self, directory: Path, tell: Callable[[str], None] = print, *, tls: bool = False, **cluster: str) -> None:
+    def __init__(
+        self, directory: Path, tell: Callable[[str], None] = print, *, tls: bool = False, lean: bool = False, **cluster: str
+    ) -> None:
+        """`lean`: Ray runs without the helper processes that a job does not need."""
         self._tell = tell
         self._cluster = {"workers": "2", **cluster}  # settings of the cluster
         self._server = find_server()
@@ -85,7 +89,7 @@ class Campaign:
         shared = [one for one in private if one.is_relative_to("/tmp") and not private & set(one.parents)]
         self.network = Network(directory, ("head", "node1", "node2", "store", "spare", "replica"), shared=shared, env=env)
         self.head, self.node1, self.node2, self.store, self.spare, self.replica = self.network.hosts.values()
-        self._tls = tls
+        self._tls, self._lean = tls, lean
         self._lag = (0.0, 0.0)  # when the replica got no writes
         self._faults: list[tuple[str, float]] = []
         self.found = Findings()
@@ -141,7 +145,8 @@ class Campaign:
         """Run Ray as a service: a node that was cut off for too long ends itself, and something has to start it again."""
         wait = "" if host is self.head else f"until (: </dev/tcp/{self.head.address}/6379) 2>&-; do sleep 0.2; done; "
         command = f"{wait}while :; do ray start --block --object-store-memory=100000000 {' '.join(words)}; sleep 1; done"
-        host.spawn("ray", "bash", "-c", command)
+        takes_jobs = ("dashboard", "dashboard_agent") if host is self.head else ()
+        host.spawn("ray", "bash", "-c", command, env=lean_ray("runtime_env_agent", *takes_jobs) if self._lean else None)
 
     def _submit(self) -> None:
         job = self.head.files / "job"

@@ -11,65 +11,72 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
 from ray._private import ray_constants
+from ray._private.node import Node
 from ray._raylet import Config
 from ray.cluster_utils import Cluster as Nodes
 
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
+from tests.lean_ray import lean_ray
 
-ROOT = Path(__file__).resolve().parents[2]
 CPUS = 8  # as far as Ray is concerned; the machine may have fewer
 DEADLINE_S = 280  # of one phase of a test, on a machine that has much else to do; before faulthandler_timeout
 
 
+TOKEN = uuid.uuid4().hex * 2  # one for all Rays of this process, which reads it once
+PYDANTIC_AI = ("pydantic_ai.models.openai", "openai.resources.chat")  # seconds for each worker that its suite kills
+
 _shared: dict[str, Any] = {}
+_open = ExitStack()
 
 
 def _for_the_folder(request: pytest.FixtureRequest, make: Callable[[], AbstractContextManager[Any]]) -> Any:
     """The value of a fixture that ends with the last test of this folder: other tests would stumble over Ray's threads and variables."""
     name = str(request.fixturename)
     if name not in _shared:
-        stack = ExitStack()
-        _shared[name] = stack.enter_context(make())
-        stack.callback(_shared.pop, name)
-        request.node.parent.addfinalizer(stack.close)
+        _shared[name] = _open.enter_context(make())
+        _open.callback(_shared.pop, name)
+        request.node.parent.addfinalizer(_open.close)
     return _shared[name]
 
 
 @pytest.fixture(scope="module")
 def nodes(request: pytest.FixtureRequest) -> Any:
     """The Ray of this folder: a head node, to which tests may add others of this machine."""
-    return _for_the_folder(request, _ray)
+    preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()  # that file comes first
+    return _for_the_folder(request, lambda: _ray(lean_ray(preload=preload)))
+
+
+@pytest.fixture(scope="module")
+def nodes_with_metrics() -> Iterator[Any]:
+    """A Ray for one file, instead of `nodes`. Its metrics keep all its processes busy."""
+    _open.close()  # a process uses one Ray at a time
+    with _ray({**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}) as found:
+        yield found
 
 
 @contextmanager
-def _ray() -> Iterator[Any]:
+def _ray(variables: dict[str, str]) -> Iterator[Any]:
     place = tempfile.mkdtemp(prefix="ar", dir="/tmp")  # short: unix sockets live below it
     before = dict(os.environ)
-    os.environ |= {"RAY_TMPDIR": place, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": uuid.uuid4().hex * 2, "RAY_USAGE_STATS_ENABLED": "0"}
+    os.environ |= {"RAY_TMPDIR": place, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN}
     os.environ["RAY_ENABLE_UV_RUN_RUNTIME_ENV"] = "0"
-    os.environ |= {"RAY_metrics_report_interval_ms": "2000"}  # a test waits for its metrics
+    os.environ |= variables
     is_cluster = ray_constants.ENABLE_RAY_CLUSTER
     ray_constants.ENABLE_RAY_CLUSTER = False  # else Ray listens to everybody, not on loopback alone
     Config.initialize("")  # which has read the environment when ray was imported
     found = None
     try:
-        found = Nodes(
-            initialize_head=True,
-            head_node_args={
-                "num_cpus": CPUS,
-                "node_ip_address": "127.0.0.1",
-                "include_dashboard": False,
-                "include_log_monitor": False,
-                "object_store_memory": 100_000_000,
-            },
-        )
+        head = {"num_cpus": CPUS, "node_ip_address": "127.0.0.1", "object_store_memory": 100_000_000}
+        with mock.patch.object(Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")):  # no dashboard
+            found = Nodes(initialize_head=True, head_node_args={**head, "include_log_monitor": False, "no_monitor": True})
         ray.init(address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft")
-        os.environ["RAY_ADDRESS"] = found.address
+        os.environ |= {"RAY_ADDRESS": found.address, "LEAN_RAY_PRELOAD": ""}  # further nodes and other Rays have few workers
         yield found
     finally:
         ray.shutdown()
@@ -109,7 +116,7 @@ def _remove(place: Path) -> None:
 @pytest.fixture
 def environment(nodes: Any) -> dict[str, str]:
     """What a program needs to find the package, these tests and the Ray of this session."""
-    return {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error::RuntimeWarning"}
+    return {**os.environ, "PYTHONWARNINGS": "error::RuntimeWarning"}
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import Cluster, actor_factory
 from agentraft_ray.errors import InvalidConfig
 from tests.ray.pipelines import HANGING, LINGERING, ON_ACCELERATOR, ON_GPU, QUICKSTART, Patient, executions
 from tests.ray.programs import has_ended
@@ -75,12 +75,11 @@ def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_wit
 ) -> None:
     """Several nodes of one machine may share the embedded store. And a step that asks for a GPU runs on the node that has one."""
     here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
-    raylets = [node.all_processes["raylet"][0].process.pid for node in (here, there)]
     with Cluster.launch(name="here", shards=4, directory=short_directory, workers=4, worker_cpus=0.1) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
+        node_of = {actor["Pid"]: actor["Address"]["NodeID"] for actor in ray._private.state.actors(actor_state_name="ALIVE").values()}
         for name, figures in cluster.stats().items():
-            parent = int(Path(f"/proc/{figures['pid']}/stat").read_text().rpartition(")")[2].split()[1])
-            places[name.split("/")[1]][raylets.index(parent)] += 1
+            places[name.split("/")[1]][[here.node_id, there.node_id].index(node_of[figures["pid"]])] += 1
         assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [*nodes_with("GPU")]
     assert places == {"store": {0: 1}, "breaker": {0: 1}, "coordinator": {0: 4}, "worker": {0: 2, 1: 2}, "verifier": {0: 1, 1: 1}}
 
@@ -103,6 +102,7 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
 def test_resources_that_no_node_has_are_refused_with_what_is_missing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
     monkeypatch.setitem(cluster._deployed._settings.__dict__, "start_s", 1.0)  # how long it waits for such a node
+    monkeypatch.setattr(actor_factory, "_CALL_S", 0.5)  # and for each answer of the worker that never starts
     for _ in range(2):
         with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
             wrap(pipeline, cluster=cluster)

@@ -1,4 +1,4 @@
-"""Whole programs that are ended in the middle of their work: by Ctrl-C, by SIGTERM, by kill -9; another cluster goes on with their runs."""
+"""Whole programs that are ended in the middle of their work: by Ctrl-C, by SIGTERM, by kill -9; another cluster resumes their runs."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def successor(directory: Path, **settings: Any) -> Iterator[Cluster]:
         yield cluster
 
 
-def standing(cluster: Cluster, run_ids: list[str]) -> set[tuple[str, tuple[str, ...]]]:
+def states(cluster: Cluster, run_ids: list[str]) -> set[tuple[str, tuple[str, ...]]]:
     """In which states these runs are, and what they wait for."""
 
     async def look() -> set[tuple[str, tuple[str, ...]]]:
@@ -125,7 +125,7 @@ def check_all_end(cluster: Cluster, program: Busy) -> None:
     assert len({(one.run_id, one.step) for one in executions(program.tally)}) == RUNS * STEPS
 
 
-def test_programs_that_are_told_to_end_put_their_runs_aside_for_another_cluster(
+def test_programs_that_get_a_signal_drain_their_runs_for_another_cluster(
     nodes: Any, start: Callable[[str], Busy], short_directory: Path
 ) -> None:
     interrupted, terminated = start("interrupted"), start("terminated")
@@ -137,14 +137,14 @@ def test_programs_that_are_told_to_end_put_their_runs_aside_for_another_cluster(
     for program in (interrupted, terminated):
         program.wait_until_gone(60)
     with successor(short_directory) as cluster:
-        assert standing(cluster, interrupted.run_ids + terminated.run_ids) == {("waiting", ("drained",))}
+        assert states(cluster, interrupted.run_ids + terminated.run_ids) == {("waiting", ("drained",))}
         assert cluster.resume_all() == 2 * RUNS
         for program in (interrupted, terminated):
             check_all_end(cluster, program)
             assert len(executions(program.tally)) <= RUNS * (STEPS + 1), "more ran again than was under way"
 
 
-def test_a_program_that_ends_without_closing_its_cluster_puts_its_runs_aside_all_the_same(
+def test_a_program_that_ends_without_closing_its_cluster_drains_its_runs_all_the_same(
     nodes: Any, start: Callable[..., Busy], short_directory: Path
 ) -> None:
     program = start("unclosed", "leave_open")
@@ -153,19 +153,19 @@ def test_a_program_that_ends_without_closing_its_cluster_puts_its_runs_aside_all
     assert "Traceback" not in "".join(program.errors)
     assert not servers(str(short_directory))
     with successor(short_directory) as cluster:
-        assert standing(cluster, program.run_ids) == {("waiting", ("drained",))}
+        assert states(cluster, program.run_ids) == {("waiting", ("drained",))}
         assert cluster.resume_all() == RUNS
         check_all_end(cluster, program)
 
 
-def test_the_loss_of_a_whole_cluster_is_made_good_by_another_one(nodes: Any, start: Callable[[str], Busy], short_directory: Path) -> None:
+def test_another_cluster_recovers_the_runs_of_one_that_was_killed(nodes: Any, start: Callable[[str], Busy], short_directory: Path) -> None:
     lost = start("lost")
     assert lost.end_when_busy(signal.SIGKILL) == -signal.SIGKILL
     lost.wait_until_gone(60, of=b"Actor")  # Ray's own agents take their time
     with successor(short_directory, resume_all=True) as cluster:
         deadline = time.monotonic() + 150
         while len({(one.run_id, one.step) for one in executions(lost.tally)}) < RUNS * STEPS:
-            assert time.monotonic() < deadline, "they are not gone on with"
+            assert time.monotonic() < deadline, "they were not resumed"
             time.sleep(0.1)
         check_all_end(cluster, lost)
         tasks = [Task("count", {"tally": str(lost.tally), "seconds": STEP_S}, id=run_id) for run_id in lost.run_ids]

@@ -22,7 +22,7 @@ from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.ray.telemetry import folder
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.usefixtures("nodes_with_metrics")]
 
 WITHIN_S = 150.0
 
@@ -69,7 +69,7 @@ def logged() -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines if line.startswith('{"time"')]
 
 
-def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(nodes: Any, short_directory: Path) -> None:
+def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: Path) -> None:
     settings: dict[str, Any] = {"workers": 1, "worker_cpus": 0.25, "telemetry": "tests.ray.telemetry:set_up", "json_logs": True}
     with Cluster.launch(name="watched", directory=short_directory, **settings) as cluster:
         assert wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(Task("goal", id="watched-run")).success
@@ -97,7 +97,7 @@ def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(nodes: Any, short
         assert line["span_id"] == next(span["context"]["span_id"] for span in found if span["name"] == "execute collect")[2:]
 
 
-def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(nodes: Any, short_directory: Path) -> None:
+def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(short_directory: Path) -> None:
     brief = Pipeline([Step("collect", collect)], "brief")
     settings: dict[str, Any] = {"workers": 1, "worker_cpus": 0.25, "telemetry": "tests.ray.telemetry:set_up_batches"}
     with Cluster.launch(name="brief", directory=short_directory, **settings) as cluster:
@@ -108,6 +108,6 @@ def test_a_program_that_ends_right_after_its_runs_leaves_their_whole_trace(nodes
     assert names == names_expected | {"execute collect", "evaluate collect", "judge collect"}
 
 
-def test_a_telemetry_function_that_cannot_be_imported_is_refused_at_launch(nodes: Any, short_directory: Path) -> None:
+def test_a_telemetry_function_that_cannot_be_imported_is_refused_at_launch(short_directory: Path) -> None:
     with pytest.raises(InvalidConfig, match="has no 'nothing'"):
         Cluster.launch(name="unwatched", directory=short_directory, telemetry="tests.ray.telemetry:nothing")
