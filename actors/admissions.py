@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint.base import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import PendingAdmission, conflict, is_same
+from agentraft_ray.runtime.run_log import PendingAdmission, conflict, is_same
 
 __all__ = ["Admissions"]
 

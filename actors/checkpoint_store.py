@@ -24,8 +24,8 @@ from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.checkpoint.base import check_document
+from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.places import data_directory
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable

@@ -37,7 +37,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.protocol.messages import Announce, CallStands, StepCalled
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.scheduler import AppendQueue, Scheduler
 from agentraft_ray.runtime.store_watcher import in_turn
 

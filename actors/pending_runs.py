@@ -28,9 +28,9 @@ from agentraft_ray.errors import (
 from agentraft_ray.protocol.plan import Plan, plan_of
 from agentraft_ray.protocol.records import RunParked, needs_operator
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.logs import AcknowledgedLogs, RunLogs
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.recovery import Recovery, refuse_unreadable, rewound_record
+from agentraft_ray.runtime.run_log import AcknowledgedLogs, RunLogs
 from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.telemetry.tracing import RunTrace, traced
 

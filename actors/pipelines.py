@@ -21,7 +21,7 @@ from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.logs import changed_between
+from agentraft_ray.runtime.run_log import changed_between
 from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["LiveRun", "LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]

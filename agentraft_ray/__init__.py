@@ -60,7 +60,7 @@ __version__ = "0.1.0"
 
 async def _log_view(store: RunStore, run_id: str) -> list[Checkpoint]:
     """Stores import no protocol, which reads logs: here the two come together."""
-    from agentraft_ray.runtime.logs import checkpoints_of_log  # noqa: PLC0415 - only who looks at checkpoints needs it
+    from agentraft_ray.runtime.run_log import checkpoints_of_log  # noqa: PLC0415 - only who looks at checkpoints needs it
 
     return await checkpoints_of_log(store, run_id)
 

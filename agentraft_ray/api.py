@@ -27,9 +27,9 @@ from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.engine import Environment, LocalBreakers, Mirror
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.observers import EventHook
 from agentraft_ray.runtime.provider_guard import ProcessGuard
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.steps import StepThreads
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.rules import RulesVerifier

@@ -367,7 +367,7 @@ class Pipeline:
         self.name = name
         self.undecided = undecided
         self.repeats = 1
-        self.output_types: Any = None  # see `checkpoint.declared`, which keeps here what it has found out in this process
+        self.output_types: Any = None  # see `checkpoint.output_types`, which keeps here what it has found out in this process
         self._block = tuple(item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps)
         if not self._block:
             raise InvalidPipeline(f"pipeline {name!r} has no steps")

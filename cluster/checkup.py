@@ -18,7 +18,7 @@ import redis
 
 from agentraft_ray import __version__
 from agentraft_ray.checkpoint.base import RunMeta
-from agentraft_ray.checkpoint.places import data_directory
+from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis_url import connect, redact
 from agentraft_ray.checkpoint.server_binary import find_server

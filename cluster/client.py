@@ -26,9 +26,9 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray.runtime.event_loop import EventLoopThread
-from agentraft_ray.runtime.logs import task_record
 from agentraft_ray.runtime.observers import EventSink
 from agentraft_ray.runtime.results import error_result
+from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.telemetry.tracing import current_trace
 
 __all__ = ["ClusterClient"]

@@ -30,8 +30,8 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.runtime.engine import Environment, LocalBreakers
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.observers import EventHook
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.steps import StepThreads
 from agentraft_ray.verifier.base import Verifier
 

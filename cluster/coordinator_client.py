@@ -44,10 +44,10 @@ from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_rec
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import RunResult, StepRun
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.runtime.results import Commits, steps_of
+from agentraft_ray.runtime.run_log import RunLogs
 
 __all__ = ["CLOSED", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
 

@@ -13,7 +13,7 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.runtime.logs import RunLogs, changed_between
+from agentraft_ray.runtime.run_log import RunLogs, changed_between
 from agentraft_ray.taxonomy import Cost
 
 __all__ = ["PipelineReference", "budget_of", "keep", "load_reference", "reference_of_run"]

@@ -65,6 +65,7 @@ class RayPeer:
         ):
             self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
             connecting = self._lines[loop] = loop.create_task(self._connect())
+            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all its callers may have given up
         return connecting.result() if connecting.done() else await asyncio.shield(connecting)
 
     async def _connect(self) -> Line:

@@ -26,7 +26,7 @@ from pathlib import Path
 from types import TracebackType
 from urllib.parse import quote
 
-from agentraft_ray.checkpoint.places import data_directory
+from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.server_binary import environment, find_server, settings
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.private_files import FILE_UMASK, private_folder

@@ -189,7 +189,7 @@ def _file(place: ClusterSettings, name: str) -> Path:
     """Where the process that keeps a deployment up records it. The process holds a lock on the file; without the lock, the file is
     stale."""
     from agentraft_ray.actors.rpc.names import check_deployment  # noqa: PLC0415
-    from agentraft_ray.checkpoint.places import data_directory  # noqa: PLC0415
+    from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
 
     return data_directory(place.directory) / f"cluster-{check_deployment(name)}.json"
 

@@ -137,7 +137,7 @@ async def ledger_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIt
     Raises InvalidConfig, StoreUnavailable, DurabilityUnverified.
     """
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
-    from agentraft_ray.checkpoint.places import data_directory  # noqa: PLC0415
+    from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.cluster.stores import LOOK_S, cipher_of, limits_of, store_of  # noqa: PLC0415
     from agentraft_ray.ledger import Ledger  # noqa: PLC0415
 

@@ -198,7 +198,7 @@ def _without_id(command: str) -> str:
 
 def _where(place: ClusterSettings) -> str:
     """The store, as people know it: looking in another directory than the one of the runs is an easy mistake."""
-    from agentraft_ray.checkpoint.places import data_directory  # noqa: PLC0415
+    from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.checkpoint.redis_url import redact  # noqa: PLC0415
 
     return str(data_directory(place.directory)) if place.store == "embedded" else redact(place.store)

@@ -29,7 +29,7 @@ from agentraft_ray.protocol.records import (
     decode_record,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.logs import RunLogs, blob_of
+from agentraft_ray.runtime.run_log import RunLogs, blob_of
 
 __all__ = ["AuditReport", "audit", "audit_file", "export"]
 

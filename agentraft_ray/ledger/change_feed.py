@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint.base import RunMeta, RunPlace, RunStore
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.ledger.summaries import status_of
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 
 __all__ = ["Change", "ChangeFeed", "FeedUpdate"]
 

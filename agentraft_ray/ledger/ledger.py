@@ -38,8 +38,8 @@ from agentraft_ray.runtime.commands import (
 )
 from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import RunLogs, is_partial
 from agentraft_ray.runtime.observers import logged_events
+from agentraft_ray.runtime.run_log import RunLogs, is_partial
 
 __all__ = ["Ledger"]
 

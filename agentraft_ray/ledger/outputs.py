@@ -30,7 +30,7 @@ from agentraft_ray.protocol.records import (
     verdict_in,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier.untrusted_text import written_out
 
 __all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]

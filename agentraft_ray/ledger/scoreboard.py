@@ -21,7 +21,7 @@ from agentraft_ray.protocol.records import (
     SuspectCleared,
     decode_record,
 )
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Scoreboard", "StoreScores", "VerifierScore"]

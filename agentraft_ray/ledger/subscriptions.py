@@ -14,8 +14,8 @@ from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.protocol.records import Certificate, CommandTaken, Record, RolledBack, StepCommitted, decode_record
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.observers import events_behind, place_of, rewound_before
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost
 
 __all__ = ["ENDORSE", "RECORDS_FIRST", "FoldCache", "RunFold", "Watch", "follow", "records_next", "refuse_absent", "undecided"]

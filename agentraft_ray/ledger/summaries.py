@@ -15,7 +15,7 @@ from agentraft_ray.ledger.views import RunPage, RunSummary
 from agentraft_ray.protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, decode_record
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 
 __all__ = ["PAGE_RUNS_MAX", "STATUSES", "RunFilter", "Summaries", "list_page", "status_of", "statuses_of"]
 

@@ -15,9 +15,9 @@ from agentraft_ray.protocol.messages import Announce, CallStands, Ready
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.logs import Acknowledged
 from agentraft_ray.runtime.outputs import RunOutputs, task_copy
 from agentraft_ray.runtime.results import Commits
+from agentraft_ray.runtime.run_log import Acknowledged
 from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["ActiveRun", "LocalRun"]

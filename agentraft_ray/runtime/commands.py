@@ -23,7 +23,7 @@ from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import RunReopened, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
-from agentraft_ray.runtime.logs import RunLogs, append_entry
+from agentraft_ray.runtime.run_log import RunLogs, append_entry
 from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.taxonomy import FREE
 

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Protocol
 
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
-from agentraft_ray.checkpoint.declared import OutputType, output_types
+from agentraft_ray.checkpoint.output_types import OutputType, output_types
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, RetryPolicy, Undecided

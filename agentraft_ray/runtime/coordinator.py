@@ -24,9 +24,9 @@ from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.engine import Environment, LocalRuns
 from agentraft_ray.runtime.event_loop import lasting_loop
 from agentraft_ray.runtime.forking import fork
-from agentraft_ray.runtime.logs import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray.runtime.observers import EventHook, EventSink, logged_events
 from agentraft_ray.runtime.results import error_result
+from agentraft_ray.runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
 
 __all__ = ["Coordinator", "RunHandle"]
 

@@ -45,11 +45,11 @@ from agentraft_ray.runtime.commands import end_unattended
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.executor import LocalExecutor, StepRunner
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import AcknowledgedLogs, PendingAdmission, RunLogs, append_entry, changed_between
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
 from agentraft_ray.runtime.results import Commits, error_result, result_of
+from agentraft_ray.runtime.run_log import AcknowledgedLogs, PendingAdmission, RunLogs, append_entry, changed_between
 from agentraft_ray.runtime.scheduler import AppendQueue, Scheduler
 from agentraft_ray.runtime.steps import StepThreads
 from agentraft_ray.runtime.store_watcher import StoreWatcher

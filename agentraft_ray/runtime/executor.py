@@ -35,8 +35,8 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.inner_calls import Recorder
 from agentraft_ray.runtime.judging import RunningVerdict, judge
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.sanitize import described, traceback_of
 from agentraft_ray.runtime.steps import RunningStep, StepThreads
 from agentraft_ray.runtime.task_pool import Job, TaskPool

@@ -33,7 +33,7 @@ from agentraft_ray.protocol.records import (
     encode_record,
 )
 from agentraft_ray.protocol.state import RunState, fold
-from agentraft_ray.runtime.logs import RunLogs, blob_of, changed_between, is_partial
+from agentraft_ray.runtime.run_log import RunLogs, blob_of, changed_between, is_partial
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry.tracing import current_trace, tracing
 

@@ -24,7 +24,7 @@ import msgspec
 
 from agentraft_ray.blocking import is_async
 from agentraft_ray.checkpoint.codec import Codec, decode_output, encode_output
-from agentraft_ray.checkpoint.declared import OutputType, output_types
+from agentraft_ray.checkpoint.output_types import OutputType, output_types
 from agentraft_ray.errors import (
     AgentRaftError,
     CallFailed,

@@ -15,7 +15,7 @@ from agentraft_ray.protocol.announce import announcements
 from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.records import OwnerClaimed, Record
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.steps import ends_us
 
 __all__ = ["EventHook", "EventSink", "announcements_of", "events_behind", "logged_events", "place_of", "resumed", "rewound_before"]

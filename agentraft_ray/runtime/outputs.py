@@ -85,7 +85,7 @@ class RunOutputs:
     """The committed outputs of one run by step. The newest ones, up to `bytes_max`, are kept as bytes; older ones are read back."""
 
     def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, bytes_max: int) -> None:
-        """`types` = what each step of the pipeline's block declares that it returns (`checkpoint.declared`)."""
+        """`types` = what each step of the pipeline's block declares that it returns (`checkpoint.output_types`)."""
         self.state = state
         self._types = types
         self._store = store

@@ -15,7 +15,7 @@ from agentraft_ray.protocol.records import Payload, Record, RunParked, StepCommi
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.logs import AcknowledgedLogs, RunLogs
+from agentraft_ray.runtime.run_log import AcknowledgedLogs, RunLogs
 from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["Recovered", "Recovery", "refuse_unreadable", "rewound_record"]

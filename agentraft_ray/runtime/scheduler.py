@@ -47,8 +47,8 @@ from agentraft_ray.runtime.commands import cancel_children, command_event
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.executor import Executor
 from agentraft_ray.runtime.judging import follow, waits_long
-from agentraft_ray.runtime.logs import RunLogs, append_entry
 from agentraft_ray.runtime.outputs import History
+from agentraft_ray.runtime.run_log import RunLogs, append_entry
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long

@@ -306,8 +306,9 @@ class RunningStep:
     ) -> StepReturned | StepRaised:
         """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
 
-        `wanted` = what the function declares that it returns (`checkpoint.declared`). `ends` is called when the attempt is to be stopped,
-        with `ended` as its event: it waits for people, or its time is over. Unless `is_timed`, the host checks the latter, by `left_s`.
+        `wanted` = what the function declares that it returns (`checkpoint.output_types`). `ends` is called when the attempt is to be
+        stopped, with `ended` as its event: it waits for people, or its time is over. Unless `is_timed`, the host checks the latter, by
+        `left_s`.
         """
         fn, ctx, is_async = self._fn, self._ctx, self.is_async
         timer = None

@@ -24,7 +24,7 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.coordinator import Coordinator
-from agentraft_ray.runtime.logs import is_partial
+from agentraft_ray.runtime.run_log import is_partial
 from agentraft_ray.serve.auth import Approvers
 from agentraft_ray.serve.guard import RequestSlots, Shares
 from agentraft_ray.serve.settings import ServeSettings

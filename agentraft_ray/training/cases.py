@@ -28,7 +28,7 @@ from agentraft_ray.protocol.records import (
     RunAdmitted,
     StepCommitted,
 )
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier.base import GIVEN, VerifyInput
 from agentraft_ray.verifier.calibration.cases import PERSON, LabelledCase, is_in_doubt, keep_cases, keep_label, label_named, read_cases
 from agentraft_ray.verifier.calibration.measurement import Proportion, verdicts_about, verifier_at

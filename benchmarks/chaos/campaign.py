@@ -42,7 +42,7 @@ from agentraft_ray.identity import digest
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.protocol.records import AttemptFailed, Record, RolledBack, RunFinished, StepCommitted
 from agentraft_ray.protocol.state import fold
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import FailureCause
 from benchmarks.chaos.strikes import SHARDS, WORKERS, Fault, Strike, Striker, Watch
 from benchmarks.chaos.work import BEGAN, GOAL, JUDGED, PIPELINE, TROUBLE, TROUBLES, Line, Tally, expected_values, inputs_of, read_all

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from agentraft_ray.checkpoint.places import default_directory
+from agentraft_ray.checkpoint.directories import default_directory
 
 __all__ = [
     "DOCUMENTS_MAX",

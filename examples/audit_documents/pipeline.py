@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from agentraft_ray import Pipeline, Step, Task
-from agentraft_ray.checkpoint.places import default_directory
+from agentraft_ray.checkpoint.directories import default_directory
 from examples.audit_documents import corpus, report, steps
 
 __all__ = ["Audit", "audit_of"]

@@ -46,8 +46,8 @@ from agentraft_ray.protocol.records import Record, RunFinished, StepCommitted, d
 from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.runtime.commands import approval_command, cancel_command
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.runtime.logs import task_record
 from agentraft_ray.runtime.observers import EventSink
+from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.telemetry.tracing import current_trace
 
 WAIT_S = 20.0

@@ -19,7 +19,7 @@ from agentraft_ray.ledger import Ledger
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import OwnerClaimed, Wait
 from agentraft_ray.runtime.forking import fork
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier import CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.base import VerifyInput

@@ -17,8 +17,8 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import AttemptFailed, OwnerClaimed
-from agentraft_ray.runtime.logs import RunLogs
 from agentraft_ray.runtime.observers import announcements_of
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput

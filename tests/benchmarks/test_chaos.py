@@ -16,7 +16,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.identity import digest
 from agentraft_ray.protocol.records import OwnerClaimed, Record, StepCommitted
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from benchmarks.chaos import campaign as report
 from benchmarks.chaos.campaign import Audited, Case, Findings, Runs, audit, faults, trouble_of
 from benchmarks.chaos.kill9 import plan_kills, run_kills, twice_in_one_process

@@ -14,7 +14,7 @@ from agentraft_ray.cluster.settings import made
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.limits import Limits
 from agentraft_ray.runtime.compiled_pipeline import RunSettings, plan_of_pipeline
-from agentraft_ray.runtime.logs import RunLogs, task_record
+from agentraft_ray.runtime.run_log import RunLogs, task_record
 from agentraft_ray.serve.server import serving
 from agentraft_ray.serve.services import ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings

@@ -20,8 +20,8 @@ import pytest
 import redis
 
 from agentraft_ray.actors.checkpoint_store import StoreSpec
+from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
-from agentraft_ray.checkpoint.places import default_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.store.servers import binaries, running
 

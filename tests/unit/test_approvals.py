@@ -397,7 +397,7 @@ async def test_notes_are_bounded() -> None:
 async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> None:
     scene = Scene()
     environment = await scene.here._open()
-    from agentraft_ray.runtime.logs import task_record
+    from agentraft_ray.runtime.run_log import task_record
 
     await environment.logs.admit("r", task_record(Task("t"), QUICK), environment.plan)
     assert (await scene.here.result("r")).status == "running"

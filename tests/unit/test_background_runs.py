@@ -10,7 +10,7 @@ from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, Step, StepC
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.records import RunParked
-from agentraft_ray.runtime.logs import append_entry
+from agentraft_ray.runtime.run_log import append_entry
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
 

@@ -25,7 +25,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray.checkpoint.codec import NESTING_MAX, Cipher, EncryptingCipher, NoCipher, as_first_written, decode_output, encode_output
-from agentraft_ray.checkpoint.declared import OutputType
+from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
 
 numpy = pytest.importorskip("numpy")

@@ -40,7 +40,7 @@ from agentraft_ray.ledger import Ledger, audit_file
 from agentraft_ray.protocol.plan import plan_of
 from agentraft_ray.protocol.records import RolledBack, decode_record
 from agentraft_ray.protocol.state import RunState, fold
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
 

@@ -25,7 +25,7 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.protocol.plan import first_fingerprint_of
 from agentraft_ray.protocol.records import RunAdmitted, encode_record
 from agentraft_ray.runtime.compiled_pipeline import RunSettings, plan_of_pipeline
-from agentraft_ray.runtime.logs import task_record
+from agentraft_ray.runtime.run_log import task_record
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
 TASK = Task("Write it", {"pages": 2}, id="r")

@@ -15,7 +15,7 @@ from agentraft_ray.protocol.records import OwnerClaimed, decode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import end_unattended
 from agentraft_ray.runtime.coordinator import Coordinator
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=60.0)

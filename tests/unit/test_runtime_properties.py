@@ -30,7 +30,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.runtime.logs import RunLogs
+from agentraft_ray.runtime.run_log import RunLogs
 
 QUICK = Limits(verifier_retry_delay_s=0.001, inbox_poll_s=0.01, drain_s=0.5)
 BAD = [one for one in ErrorType if one is not ErrorType.NONE]

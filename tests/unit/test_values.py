@@ -29,7 +29,7 @@ import pytest
 
 from agentraft_ray import AheadBy, ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.actors.definitions import pickled
-from agentraft_ray.checkpoint.declared import OutputType
+from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.values import annotations
 from agentraft_ray.verifier import CallableVerifier

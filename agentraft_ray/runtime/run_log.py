@@ -10,9 +10,9 @@ import msgspec
 
 from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, Checkpoint, NewRun, RunMeta, RunStore
 from agentraft_ray.checkpoint.codec import as_first_written, decode_output, encode_output
-from agentraft_ray.checkpoint.declared import TASK_INPUTS
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.output_types import TASK_INPUTS
 from agentraft_ray.errors import (
     ForeignKey,
     InvalidConfig,
