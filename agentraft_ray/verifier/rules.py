@@ -76,7 +76,8 @@ _EXCUSE = re.compile(
     r"(?:that|this|these|request|files?|documents?|attachments?|content|images?|links?|page|website|information)\b)"
     r"|(?:(?:i'm|sorry|unfortunately|as an ai)\b[^.\n]{0,40}?[ ,])?i (?:don't|do not|can't|cannot) (?:see|find|have) (?:access to )?"
     r"(?:any|the|an?|your) (?:\w+ )?(?:attach(?:ment|ed)|document|file|image|link)"
-    r"|[^.\n]{0,40}\bas an ai\b|(?:sorry[,.] )?i (?:didn't|did not|don't) understand (?:the|your) (?:question|request|input)"
+    r"|[^.\n]{2,42} (?<=\bas )an ai\b"  # with the blank first, only the ends of words are tried
+    r"|(?:sorry[,.] )?i (?:didn't|did not|don't) understand (?:the|your) (?:question|request|input)"
     r"|(?:could you |can you )?(?:please )?(?:provide|share|paste|upload)(?: me)?(?: with)? the (?:text|article|transcript|content)\b"
     r"|bitte (?:geben|senden|schicken) sie mir den text"
     r"|leider kann ich (?:ihnen |dir )?(?:dabei |damit )?nicht (?:helfen|weiterhelfen)|(?:es )?tut mir leid[^.\n]{0,20} (?:ich kann"
