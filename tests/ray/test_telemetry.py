@@ -8,16 +8,19 @@ import os
 import time
 import urllib.request
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
 from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.telemetry.metrics import STEP_SECONDS
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.ray.telemetry import folder
@@ -52,15 +55,15 @@ def spans() -> list[dict[str, Any]]:
     return [json.loads(line) for file in folder().glob("*.jsonl") for line in file.read_text().splitlines()]
 
 
-def scraped() -> dict[str, dict[str, str]]:
-    """The series of ours that Ray's metrics endpoint gives: name -> labels."""
+def scraped() -> dict[str, Sample]:
+    """The series of ours that Ray's metrics endpoint gives: one of each name."""
     (node,) = (node for node in ray.nodes() if node["Alive"])
     url = f"http://{node['NodeManagerAddress']}:{node['MetricsExportPort']}/metrics"
     asked = urllib.request.Request(url, headers={"Authorization": f"Bearer {os.environ['RAY_AUTH_TOKEN']}"})  # from Ray 2.61 on
     with urllib.request.urlopen(asked, timeout=5) as answer:
         text = answer.read().decode()
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
-    return {one.name: one.labels for one in samples if one.labels.get("deployment") == "watched"}
+    return {one.name: one for one in samples if one.labels.get("deployment") == "watched"}
 
 
 def logged() -> list[dict[str, Any]]:
@@ -72,7 +75,8 @@ def logged() -> list[dict[str, Any]]:
 def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: Path) -> None:
     settings: dict[str, Any] = {"workers": 1, "worker_cpus": 0.25, "telemetry": "tests.ray.telemetry:set_up", "json_logs": True}
     with Cluster.launch(name="watched", directory=short_directory, **settings) as cluster:
-        assert wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(Task("goal", id="watched-run")).success
+        result = wrap(WATCHED, verifier=JUDGE, cluster=cluster).run_sync(Task("goal", id="watched-run"))
+        assert result.success
 
         names = ["submit watched", "invoke_workflow watched", "step collect", "invoke_agent collect"]
         names += ["execute collect", "evaluate collect", "judge collect"]
@@ -86,10 +90,15 @@ def test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs(short_directory: 
 
         wanted = {"ray_agentraft_steps_committed_total", "ray_agentraft_runs_live", "ray_agentraft_step_seconds_bucket"}
         wanted |= {"ray_agentraft_store_appends_total", "ray_agentraft_verdict_seconds_count"}
+        wanted |= {"ray_agentraft_step_seconds_count", "ray_agentraft_step_seconds_sum"}
         series = until(lambda: wanted <= (made := scraped()).keys() and made, "metrics")
-        labels = series["ray_agentraft_steps_committed_total"]
+        labels = series["ray_agentraft_steps_committed_total"].labels
         assert (labels["pipeline"], labels["step"]) == ("watched", "collect")
-        assert not any("watched-run" in value for labels in series.values() for value in labels.values())
+        assert not any("watched-run" in value for one in series.values() for value in one.labels.values())
+        assert series["ray_agentraft_step_seconds_count"].value == 1
+        took_s = series["ray_agentraft_step_seconds_sum"].value
+        assert 0 < took_s <= result.steps[0].cost.seconds
+        assert took_s not in [pytest.approx((low + high) / 2) for low, high in pairwise((0, *STEP_SECONDS.buckets))], "it is no estimate"
 
         (line,) = until(lambda: [line for line in logged() if line["logger"] == "theirs"], "line of the step")
         assert (line["run_id"], line["step"], line["message"]) == ("watched-run", "collect", "collecting")
