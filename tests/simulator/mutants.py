@@ -33,7 +33,7 @@ from agentraft_ray.protocol.messages import (
     VerdictReturned,
     WorkerLost,
 )
-from agentraft_ray.protocol.plan import Plan
+from agentraft_ray.protocol.plan import Plan, StepSpec
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     Certificate,
@@ -317,7 +317,7 @@ def approves_anything(decide_approval: Any) -> Any:
 
 
 def skips_the_function(_: Any) -> Any:
-    return lambda certificate, spec: spec.needs_approval is True
+    return lambda spec, approval: spec.needs_approval is True
 
 
 def opens_every_gate(start_step: Any) -> Any:
@@ -637,7 +637,7 @@ BUGS: dict[str, Bug] = {
     "timeouts_refunded": _bug((RunState, "_keep_reserved", always(None))),
     "dispatch_without_reservation": _bug((dispatch, "_send", reserves_nothing)),
     "approval_of_another_output": _bug((transitions, "_is_about", always(True)), (transitions, "_decide_approval", approves_anything)),
-    "approval_by_output_skipped": _bug((Certificate, "needs_approval", skips_the_function)),
+    "approval_by_output_skipped": _bug((StepSpec, "asks_a_person", skips_the_function)),
     "gate_stands_open": _bug((dispatch, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": _bug((transitions, "take_command", leaves_commands)),
     "cancel_goes_on": _bug((RunMachine, "finish", ignores_cancel)),

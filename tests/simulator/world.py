@@ -53,7 +53,7 @@ class World:
         self.agents = Agents(self)
         self.scenarios = draw_scenarios(self.rng)
         self.hosts = [Host(self, f"h{k}") for k in range(self.rng.randint(1, 3))]
-        self.has_rules = seed % 10 == 9  # hosts judge first attempts themselves, at once
+        self.has_rules = seed % 8 == 5  # hosts judge first attempts themselves, at once
         self.healed = False
         self._tell = tell
         self._digest = hashlib.sha256()

@@ -78,7 +78,7 @@ async def test_rules_read_a_long_output_in_a_thread(verifier: Verifier) -> None:
 async def test_rules_abstain_where_an_output_takes_too_long_to_read() -> None:
     for output, source in ((LONG * 3, LONG), ("Acme earned 12.5 %.", {"page": LONG * 3})):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)], deadline_s=0.5)
-        verdict = await ask(GroundingVerifier(), request)
+        verdict = await ask(GroundingVerifier(), request, bounded=False)  # on a busy machine both timers would ring at once
         assert (verdict.kind, verdict.verifier) == (VerdictKind.ABSTAIN, "grounding")
         assert "too long to be read within 0.45 s" in verdict.reasoning
 
