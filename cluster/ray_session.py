@@ -19,7 +19,6 @@ from ray._private.authentication.authentication_utils import is_token_auth_enabl
 from ray._private.worker import global_worker
 from ray.autoscaler.v2.sdk import get_cluster_resource_state
 from ray.exceptions import RayError
-from ray.util.state.exception import RayStateApiException
 
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
@@ -166,7 +165,7 @@ def actor_names(deployment: str) -> list[str]:
     """The names of a deployment's actors ("": of all deployments)."""
     try:
         listed: list[dict[str, Any]] = ray.util.list_named_actors(all_namespaces=True)
-    except (RayError, RayStateApiException) as error:
+    except RayError as error:
         raise AgentRaftError(f"Ray does not list its actors: {error}") from None
     ours = [one["name"] for one in listed if one["namespace"] == names.NAMESPACE]
     return sorted(name for name in ours if not deployment or name.startswith(f"{deployment}/"))
