@@ -39,7 +39,9 @@ def main(at_a_time: int, cpus: int) -> None:
             print(result.task_id, runs.reported[result.task_id], flush=True)
             if Path("/tmp/enough").exists():
                 runs.enough.set()
-    Path("/tmp/runs.json").write_text(json.dumps([list(runs.made), runs.reported]))
+    report = Path("/tmp/runs.new")
+    report.write_text(json.dumps([list(runs.made), runs.reported]))
+    report.rename("/tmp/runs.json")  # it is read as soon as it exists
 
 
 if __name__ == "__main__":
