@@ -4,13 +4,13 @@ Its imports are few and low-level because every worker pays for them.
 """
 
 import _socket
+import gc
 import marshal
 import os
 import sys
 from importlib.machinery import PathFinder
 
 KEEPS = os.environ.get("LEAN_RAY_KEEPS", "").split()
-REFUSED = b"-"
 
 
 def option(name):
@@ -18,27 +18,45 @@ def option(name):
     return next(word.partition("=")[2] for word in sys.argv if word.startswith(f"--{name}="))
 
 
-def fork_server_address():
+def node_address():
     return f"\0lean-ray-{option('node-id')}"
 
 
-def run_as_fork():
-    """Have the node's fork server run this command line, and end when its fork ends. Returns if the server refuses."""
+def ask(address, *request):
+    """The answer; b"" when the other end closes without one."""
     server = _socket.socket(_socket.AF_UNIX)
-    server.connect(fork_server_address())
-    server.sendall(marshal.dumps((sys.argv, dict(os.environ), os.getpgrp())))
+    server.connect(address)
+    server.sendall(marshal.dumps(request))
     server.shutdown(_socket.SHUT_WR)
-    if server.recv(1) != REFUSED:
-        os._exit(0)
-    server.close()
+    return server.recv(200)
+
+
+def run_as_fork():
+    """Have a fork server of the node run this command line, and end when its fork ends."""
+    fork_server = ask(node_address(), dict(os.environ), os.getcwd())
+    ask(fork_server, sys.argv, os.getpgrp())
+    os._exit(0)
+
+
+def enter_runtime_environment():
+    """What Ray's setup_worker.py does, without importing Ray for it."""
+    import json
+    import re
+    import shlex
+
+    context = json.loads(option("serialized-runtime-env-context"))
+    for name, value in context.get("env_vars", {}).items():
+        os.environ[name] = re.sub(r"\$\{[A-Z0-9_]+\}", "", os.path.expandvars(value))
+    words = [word for word in sys.argv[1:] if not word.startswith(("--serialized-runtime-env-context=", "--language="))]
+    os.execvp("bash", ["bash", "-c", " ".join([*context.get("command_prefix", ()), "exec", shlex.join([sys.executable, *words])])])
 
 
 def run_stand_in(role):
-    os.execv(sys.executable, [sys.executable, __file__.replace("sitecustomize.py", "agents.py"), role, *sys.argv[1:]])
+    os.execv(sys.executable, [sys.executable, __file__.replace("sitecustomize.py", "agents.py"), role, *sys.argv])
 
 
 class WithoutHelpers:
-    """An import hook that keeps Ray from starting its monitors and its dashboard. `ray.init` has no options for that."""
+    """An import hook that keeps Ray from starting its monitors, its client server and its dashboard. `ray.init` has no options for that."""
 
     @staticmethod
     def find_spec(name, path, _target=None):
@@ -49,7 +67,7 @@ class WithoutHelpers:
 
         def execute_and_change(module):
             execute(module)
-            module.Node.start_monitor = module.Node.start_log_monitor = lambda _node: None
+            module.Node.start_monitor = module.Node.start_log_monitor = module.Node.start_ray_client_server = lambda _node: None
             if "dashboard" not in KEEPS:
                 module.Node.start_api_server = lambda node, **_: setattr(node, "_webui_url", "")
 
@@ -57,9 +75,13 @@ class WithoutHelpers:
         return spec
 
 
-if sys.argv[0].endswith("/ray/_private/workers/default_worker.py") and "runtime_env_agent" not in KEEPS:
+gc.set_threshold(100_000)  # at the default of 700, looking for garbage is a fifth of what imports cost
+
+if sys.argv[0].endswith("/ray/_private/workers/default_worker.py"):
     run_as_fork()
-elif sys.argv[0].endswith("/ray/_private/runtime_env/agent/main.py") and "runtime_env_agent" not in KEEPS:
+elif sys.argv[0].endswith("/ray/_private/workers/setup_worker.py"):
+    enter_runtime_environment()
+elif sys.argv[0].endswith("/ray/_private/runtime_env/agent/main.py"):
     run_stand_in("runtime_env_agent")
 elif sys.argv[0].endswith("/ray/dashboard/agent.py") and "dashboard_agent" not in KEEPS:
     run_stand_in("dashboard_agent")
@@ -67,5 +89,6 @@ elif sys.argv[0].endswith("/ray/dashboard/dashboard.py") and "dashboard" in KEEP
     sys.argv.append("--modules-to-load=JobHead,NodeHead")  # what jobs need; each module is a process
 else:
     sys.meta_path.insert(0, WithoutHelpers)
+    sys.modules["ray.serve.scripts"] = None  # a third of the start of each `ray` command, which does without it
     if not {"dashboard", "dashboard_agent"} & {*KEEPS}:
         sys.modules["ray.dashboard.optional_deps"] = None  # Ray imports all of them, only to see whether they are installed
