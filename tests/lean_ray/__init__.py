@@ -5,7 +5,7 @@ Its server, its raylets and its workers are the real ones. Two things differ fro
 - The helper processes that no test uses do not run: the dashboard, the agents and the monitors. Each costs one to four seconds of CPU.
 - A node imports Ray and the actors once, and forks its workers from that process. A worker then costs a third of the CPU.
 
-Tests of what a Ray leaves behind (processes, files, secrets) use a stock Ray. So do all tests on another release of Ray.
+The test of what a Ray leaves behind (processes, files, secrets) uses a stock Ray. So do all tests on another release of Ray.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def lean_ray(*keeps: str, preload: Iterable[str] = ()) -> dict[str, str]:
     """The variables with which a program starts such a Ray, and finds this repository.
 
     `keeps` = the helpers that run all the same: "dashboard_agent" for metrics; that and "dashboard" for jobs; "runtime_env_agent" for
-    runtime environments, and then no worker is forked.
+    runtime environments.
     `preload` = further modules that a node imports once for all its workers.
     """
     if not version("ray").startswith(_RELEASE):

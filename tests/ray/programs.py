@@ -60,11 +60,16 @@ def launch_and_close(directory: str) -> None:
                 os.kill(int(cluster.stats()["default/coordinator/0"]["pid"]), signal.SIGSTOP)
         cluster.close()  # once more does no harm
         say(
-            left=[pid for pid in {*actors, *below} if not has_ended(pid)],
-            threads=[thread.name for thread in threading.enumerate() if thread not in before and "agentraft" in thread.name],
+            **left_of({*actors, *below}, before),
             sockets=[path.name for path in Path(directory).rglob("*.sock")],
             servers=servers(directory),
         )
+
+
+def left_of(pids: set[int], before: set[threading.Thread]) -> dict[str, Any]:
+    """Those of the processes that still run, and our threads that did not run before."""
+    threads = [thread.name for thread in threading.enumerate() if thread not in before and "agentraft" in thread.name]
+    return {"left": [pid for pid in pids if not has_ended(pid)], "threads": threads}
 
 
 def niceness(cluster: Cluster) -> dict[str, int]:
@@ -156,10 +161,10 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
 
 
 def with_secrets() -> None:
-    """Launch with a key from standard input and a password from the environment; lose the coordinator; work goes on."""
+    """Launch with a key from standard input and a password from the environment; lose the coordinator; work goes on; close."""
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     steps = [Step("first", lambda ctx: "x" * 100_000), Step("second", lambda ctx: "y"), Step("look", in_reach, isolate="process")]
-    key = sys.stdin.readline().strip()
+    key, before = sys.stdin.readline().strip(), set(threading.enumerate())
     with Cluster.launch(encryption_key=key, workers=1, num_cpus=3, isolated_keys=("STEP_TOKEN",), log_to_driver=False) as cluster:
         inputs = {"hash": hashlib.sha256(key.encode()).hexdigest(), "large": "z" * 20_000}
         say(isolated=[result.output for result in cluster.map(Pipeline(steps), [Task("look", inputs)], verifier=MockVerifier())])
@@ -169,6 +174,8 @@ def with_secrets() -> None:
                 os.kill(int(figures["pid"]), signal.SIGKILL)
         say(outputs=first + [result.output for result in cluster.map(own, [Task("two")], verifier=MockVerifier())])
         sys.stdin.readline()
+        pids, address = {*(int(figures["pid"]) for figures in cluster.stats().values()), *descendants()}, addresses()
+    say(**left_of(pids, before), address=address)
 
 
 def nowhere() -> None:

@@ -17,7 +17,6 @@ from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster, ray_session
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
-from tests.lean_ray import lean_ray
 from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, QUICKSTART
 from tests.ray.programs import PROGRAM_S
 
@@ -43,9 +42,9 @@ def alone(environment: dict[str, str]) -> dict[str, str]:
 
 
 def test_a_cluster_leaves_no_process_no_thread_and_no_socket_behind(short_directory: Path, environment: dict[str, str]) -> None:
-    """And it stops its server though an actor that uses it hangs."""
-    stock = {name: value for name, value in alone(environment).items() if name not in {*lean_ray(), "RAY_worker_niceness"}}
-    first, after_first, second, after_hanging = run_program("launch_and_close", str(short_directory), env=stock)
+    """And it stops its server though an actor that uses it hangs. test_secrets.py looks for what a stock Ray's helpers leave."""
+    env = {name: value for name, value in alone(environment).items() if name != "RAY_worker_niceness"}
+    first, after_first, second, after_hanging = run_program("launch_and_close", str(short_directory), env=env)
     for up in (first, second):
         assert (up["output"], up["actors"], up["servers"]) == ("A report on 5 words of findings.", 5, 1)
         assert up["address"] == ["127.0.0.1"]

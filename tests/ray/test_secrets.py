@@ -55,7 +55,7 @@ def found_in(places: Iterable[Path]) -> list[tuple[str, str]]:
 
 def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp_path: Path, short_directory: Path) -> None:
     """Ray keeps its own state on a server, as it does on Kubernetes; actors are lost and come back meanwhile. An isolated step finds no
-    secret in its process either."""
+    secret in its process either. This Ray is a stock one, with all its helpers: none of them outlives the cluster."""
     with ExitStack() as stack:
         words = {"bind": "127.0.0.1"}
         of_ray, of_logs = (stack.enter_context(running(find_server().path, port=free_port(), **words)) for _ in range(2))
@@ -95,4 +95,7 @@ def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp
             "Ray keeps no state"
         )
         assert found_in([*files, *commands]) == []
-        program.communicate("end\n", timeout=100)
+        program.stdin.write("end\n")
+        program.stdin.flush()
+        assert next(said, None) == {"left": [], "threads": [], "address": ["127.0.0.1"]}, errors.read_text()
+        program.communicate(timeout=100)
