@@ -153,7 +153,10 @@ class Sources:
 
     def _has_in_groups(self, code: str) -> bool:
         """Whether a code is in the sources, with spaces or marks between its characters."""
-        spaced = r"[\W_]{0,3}".join(map(re.escape, code.casefold()))
+        folded = code.casefold()
+        if len(folded) > len(self._folded):  # a long code makes a pattern that is slow to compile
+            return False
+        spaced = r"[\W_]{0,3}".join(map(re.escape, folded))
         return re.search(rf"(?<![^\W_]){spaced}(?![^\W_])", self._folded) is not None
 
     def _has_amount(self, written: Decimal, size: Decimal, claim: Mention) -> bool:
