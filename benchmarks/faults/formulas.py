@@ -15,9 +15,7 @@ from dataclasses import replace
 from functools import cache
 from typing import Literal, NamedTuple
 
-from scipy.special import roots_jacobi
-from scipy.stats import binomtest
-from scipy.stats import t as student
+import scipy  # loads its parts when they are first used; `stats` takes seconds
 
 from benchmarks.faults.scenario import Scenario
 from benchmarks.terminal import Interval, wilson
@@ -97,7 +95,7 @@ def rates_of_steps(scenario: Scenario) -> Iterator[tuple[float, float]]:
         yield 1.0, p
         return
     heavy = (1 - rho) / rho
-    nodes, weights = roots_jacobi(scenario.max_retries + 2, (1 - p) * heavy - 1, p * heavy - 1)
+    nodes, weights = scipy.special.roots_jacobi(scenario.max_retries + 2, (1 - p) * heavy - 1, p * heavy - 1)
     for node, weight in zip(nodes, weights / weights.sum(), strict=True):
         yield float(weight), float(1 + node) / 2
 
@@ -290,7 +288,7 @@ def mean_interval(counts: Counts, name: str, of: str = "trials", level: float = 
     if number < 2:
         return Interval(counts[name] / number if number else math.nan, -math.inf, math.inf)
     mean = counts[name] / number
-    half = float(student.ppf((1 + level) / 2, number - 1)) * _standard_error(counts, name, number)
+    half = float(scipy.stats.t.ppf((1 + level) / 2, number - 1)) * _standard_error(counts, name, number)
     return Interval(mean, mean - half, mean + half)
 
 
@@ -307,7 +305,7 @@ def p_value(prediction: Prediction, counts: Counts) -> float | None:
     if not number:
         return None
     if prediction.kind == "share":
-        return float(binomtest(counts[prediction.name], number, min(1.0, max(0.0, value))).pvalue)
+        return float(scipy.stats.binomtest(counts[prediction.name], number, min(1.0, max(0.0, value))).pvalue)
     difference = abs(counts[prediction.name] / number - value)
     error = _standard_error(counts, prediction.name, number)
     if difference <= 1e-9 * max(1.0, abs(value)):
@@ -316,7 +314,7 @@ def p_value(prediction: Prediction, counts: Counts) -> float | None:
         return None
     if number < 2:
         return None
-    return float(2 * student.sf(difference / error, number - 1)) if error else 0.0
+    return float(2 * scipy.stats.t.sf(difference / error, number - 1)) if error else 0.0
 
 
 def disagreements(p_values: Sequence[float | None]) -> list[int]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar
-
-from openai import AsyncOpenAI
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from agentraft_ray.pipeline import StepFunction
+
+if TYPE_CHECKING:
+    from openai import AsyncOpenAI
 
 Tool = Callable[[str], Awaitable[str]]
 
@@ -25,6 +26,8 @@ async def close_clients() -> None:
 
 def client_of(base_url: str) -> AsyncOpenAI:
     """A new client."""
+    from openai import AsyncOpenAI
+
     client = AsyncOpenAI(base_url=base_url, api_key="key")
     _opened.append(client)
     return client

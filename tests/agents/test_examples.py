@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from examples import booking_agent, research_agent
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
 def test_an_agent_that_is_killed_at_its_5th_tool_call_pays_for_no_call_twice(capfd: pytest.CaptureFixture[str]) -> None:
+    from examples import research_agent
+
     assert research_agent.main([]) == 0
     printed = capfd.readouterr().out
     assert "Paris, after 6 sources." in printed
@@ -16,6 +18,8 @@ def test_an_agent_that_is_killed_at_its_5th_tool_call_pays_for_no_call_twice(cap
 
 @pytest.mark.parametrize(("answer", "bookings"), [("yes", 1), ("no", 0)])
 def test_an_agent_asks_a_person_over_a_limit_and_books_once(answer: str, bookings: int, capsys: pytest.CaptureFixture[str]) -> None:
+    from examples import booking_agent
+
     assert booking_agent.main(["--answer", answer]) == 0
     printed = capsys.readouterr().out
     assert "May the agent call book" in printed

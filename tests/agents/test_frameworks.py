@@ -1,4 +1,7 @@
-"""What only one framework has: graphs inside of graphs and interrupts, handoffs, typed outputs, tools that ask the model to try again."""
+"""What only one framework has: graphs inside of graphs and interrupts, handoffs, typed outputs, tools that ask the model to try again.
+
+Each test imports its framework itself: every process of `make test` collects this file, and one runs it.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,9 @@ from dataclasses import dataclass
 from typing import Any, TypedDict
 
 import pytest
-from agents import Agent as OpenAIAgent
-from agents import OpenAIChatCompletionsModel, function_tool
-from langchain.agents import create_agent
-from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
-from langchain_openai import ChatOpenAI
-from langgraph.graph import END, START, StateGraph
-from langgraph.types import Command, interrupt
-from openai import AsyncOpenAI
 from pydantic import BaseModel
-from pydantic_ai import Agent, ModelRetry
-from pydantic_ai.exceptions import CallDeferred
-from pydantic_ai.messages import ModelMessage, ModelResponse, TextPart, ToolCallPart
-from pydantic_ai.models.function import AgentInfo, FunctionModel
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
-from agentraft_ray.agents import langgraph, openai_agents, pydantic_ai
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
@@ -63,6 +53,11 @@ class State(TypedDict, total=False):
 
 
 async def test_nodes_of_a_graph_and_of_graphs_inside_of_it_run_once_though_a_person_is_asked() -> None:
+    from langgraph.graph import END, START, StateGraph
+    from langgraph.types import Command, interrupt
+
+    from agentraft_ray.agents import langgraph
+
     ran: list[str] = []
 
     async def find(state: State) -> State:
@@ -99,13 +94,18 @@ async def test_nodes_of_a_graph_and_of_graphs_inside_of_it_run_once_though_a_per
 
 
 async def test_the_structured_response_of_a_langchain_agent_is_the_output_in_its_class(caplog: pytest.LogCaptureFixture) -> None:
+    from langchain.agents import create_agent
+    from langchain.agents.structured_output import ToolStrategy
+    from langchain_openai import ChatOpenAI
+    from openai import AsyncOpenAI
+
+    from agentraft_ray.agents import langgraph
+
     def says(asked: Asked) -> Reply:
         return Reply(tools=(("River", SAONE),))
 
     async with ModelServer(says) as server, AsyncOpenAI(base_url=server.base_url("openai"), api_key="key") as client:
         model = ChatOpenAI(model="any", api_key="key", root_async_client=client, async_client=client.chat.completions, max_retries=0)
-        from langchain.agents.structured_output import ToolStrategy
-
         graph = create_agent(model, response_format=ToolStrategy(River))
         unnamed = await run(langgraph(graph))
         assert "classes=[River]" in str(unnamed.error)
@@ -114,6 +114,11 @@ async def test_the_structured_response_of_a_langchain_agent_is_the_output_in_its
 
 
 async def test_the_text_of_a_langchain_agent_is_a_plain_text(caplog: pytest.LogCaptureFixture) -> None:
+    from langchain.agents import create_agent
+    from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
+
+    from agentraft_ray.agents import langgraph
+
     assert (await run(langgraph(create_agent(GenericFakeChatModel(messages=iter(["Saône"])))))).output == "'Saône'"
     assert "plain data" not in caplog.text
 
@@ -122,6 +127,13 @@ async def test_the_text_of_a_langchain_agent_is_a_plain_text(caplog: pytest.LogC
 
 
 async def test_an_agent_of_pydantic_ai_returns_its_type_and_its_tools_can_ask_for_another_try_or_a_person() -> None:
+    from pydantic_ai import Agent, ModelRetry
+    from pydantic_ai.exceptions import CallDeferred
+    from pydantic_ai.messages import ModelMessage, ModelResponse, ToolCallPart
+    from pydantic_ai.models.function import AgentInfo, FunctionModel
+
+    from agentraft_ray.agents import pydantic_ai
+
     tried: list[str] = []
 
     def measure(river: str) -> int:
@@ -156,6 +168,12 @@ async def test_an_agent_of_pydantic_ai_returns_its_type_and_its_tools_can_ask_fo
 
 
 async def test_an_agent_that_runs_outside_of_a_step_is_left_alone() -> None:
+    from pydantic_ai import Agent
+    from pydantic_ai.messages import ModelResponse, TextPart
+    from pydantic_ai.models.function import FunctionModel
+
+    from agentraft_ray.agents import pydantic_ai
+
     agent = Agent(FunctionModel(lambda messages, info: ModelResponse([TextPart("here")])))
     pydantic_ai(agent)
     assert (await agent.run("Where?")).output == "here"
@@ -165,6 +183,12 @@ async def test_an_agent_that_runs_outside_of_a_step_is_left_alone() -> None:
 
 
 async def test_agents_that_hand_over_and_agents_as_tools_are_recorded_and_booked() -> None:
+    from agents import Agent as OpenAIAgent
+    from agents import OpenAIChatCompletionsModel, function_tool
+    from openai import AsyncOpenAI
+
+    from agentraft_ray.agents import openai_agents
+
     used: list[str] = []
 
     def says(asked: Asked) -> Reply:

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-pytest.importorskip("mcp", reason="mcp is an extra")
-
-from mcp import StdioServerParameters
-from mcp.server.mcpserver import MCPServer
-
 from agentraft_ray import Pipeline, RunResult, Step, StepContext, Task, wrap
-from agentraft_ray.agents import mcp_tool
-from agentraft_ray.agents.mcp_tools import call_tool
 from agentraft_ray.pipeline import StepFunction
-from tests.agents.mcp_desk import server
+
+pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")  # slow to import: only where these tests run
+
+
+def desk_tool(name: str) -> StepFunction:
+    from agentraft_ray.agents import mcp_tool
+    from tests.agents.mcp_desk import server
+
+    return mcp_tool(server, name)
 
 
 async def run(fn: StepFunction, **inputs: Any) -> RunResult:
@@ -26,16 +28,20 @@ async def run(fn: StepFunction, **inputs: Any) -> RunResult:
 
 
 async def test_the_structured_content_of_a_tool_is_the_output_of_its_step() -> None:
-    assert (await run(mcp_tool(server, "add"), a=1, b=2)).output == {"sum": 3}
+    assert (await run(desk_tool("add"), a=1, b=2)).output == {"sum": 3}
 
 
 async def test_a_tool_that_says_that_it_failed_commits_nothing() -> None:
-    result = await run(mcp_tool(server, "fail"))
+    result = await run(desk_tool("fail"))
     assert result.output is None
     assert "the desk is closed" in str(result.error)
 
 
 async def test_a_step_can_call_a_program_and_record_each_call() -> None:
+    from mcp import StdioServerParameters
+
+    from agentraft_ray.agents.mcp_tools import call_tool
+
     program = StdioServerParameters(command=sys.executable, args=[str(Path(__file__).with_name("mcp_desk.py"))])
 
     async def agent(ctx: StepContext) -> int:
@@ -46,18 +52,24 @@ async def test_a_step_can_call_a_program_and_record_each_call() -> None:
 
 
 async def test_a_server_that_is_not_there_is_named_by_the_error_itself() -> None:
+    from agentraft_ray.agents.mcp_tools import call_tool
+
     with pytest.raises(Exception, match="(?i)connect") as caught:
         await call_tool("http://127.0.0.1:1/mcp", "add", {})
     assert not isinstance(caught.value, BaseExceptionGroup)
 
 
 async def test_runs_at_once_keep_apart() -> None:
-    coordinator = wrap(Pipeline([Step("tool", mcp_tool(server, "add"))]))
+    coordinator = wrap(Pipeline([Step("tool", desk_tool("add"))]))
     results = await asyncio.gather(*(coordinator.run(Task("Add", {"a": a, "b": 1})) for a in range(20)))
     assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
 
 
 async def test_a_tool_is_stopped_when_the_time_of_its_step_is_over() -> None:
+    from mcp.server.mcpserver import MCPServer
+
+    from agentraft_ray.agents import mcp_tool
+
     slow, stopped = MCPServer("slow"), asyncio.Event()
 
     @slow.tool()

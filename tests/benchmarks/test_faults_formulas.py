@@ -7,8 +7,7 @@ import math
 from dataclasses import replace
 
 import pytest
-from scipy.stats import beta as beta_distribution
-from scipy.stats import binom
+import scipy
 
 from benchmarks.faults import FaultConfig, Scenario
 from benchmarks.faults.formulas import Prediction, disagreements, interval_of, p_value, panel_law, predictions_of, rates_of_steps, step_law
@@ -49,7 +48,7 @@ def test_with_correlated_faults_retries_make_more_of_what_is_shipped_wrong(corre
 def test_rates_of_correlated_steps_have_the_moments_of_a_beta_distribution() -> None:
     scenario = Scenario(1, replace(NO_HELP, retry_correlation=0.3), max_retries=5)
     rates = list(rates_of_steps(scenario))
-    exact = beta_distribution(0.25 * 0.7 / 0.3, 0.75 * 0.7 / 0.3)
+    exact = scipy.stats.beta(0.25 * 0.7 / 0.3, 0.75 * 0.7 / 0.3)
     for power in range(7):
         assert sum(weight * rate**power for weight, rate in rates) == pytest.approx(float(exact.moment(power)) if power else 1.0)
 
@@ -65,7 +64,7 @@ def test_a_panel_misses_what_all_of_it_miss(count: int, correlation: float, miss
 @pytest.mark.parametrize("reject_at", [1, 2, 3, 4])
 def test_an_independent_panel_is_binomial_and_stops_when_it_is_settled(reject_at: int) -> None:
     law = panel_law(Scenario(recall=0.7, verifiers=4, reject_at=reject_at), True)
-    assert law.rejects == pytest.approx(float(binom.sf(reject_at - 1, 4, 0.7)))
+    assert law.rejects == pytest.approx(float(scipy.stats.binom.sf(reject_at - 1, 4, 0.7)))
     asked = 0.0
     for flags in itertools.product((0, 1), repeat=4):
         chance = math.prod(0.7 if flag else 0.3 for flag in flags)
@@ -140,7 +139,7 @@ def test_a_formula_that_is_a_third_off_is_found_out() -> None:
 
 def test_wilson_intervals_cover_what_they_should() -> None:
     for of, truth in ((20, 0.1), (200, 0.02), (1_000, 0.5)):
-        chances = binom.pmf(range(of + 1), of, truth)
+        chances = scipy.stats.binom.pmf(range(of + 1), of, truth)
         covered = sum(chance for hits, chance in enumerate(chances) if wilson(hits, of).low <= truth <= wilson(hits, of).high)
         assert covered > 0.93
     assert wilson(0, 1_000).low == 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +15,16 @@ from benchmarks.faults.measure import core_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, findings_of, report_text
 from benchmarks.faults.scenario import FaultConfig, Scenario
 from benchmarks.terminal import Interval, percent, share, table
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
-def test_several_processes_come_to_the_same_counts_as_one() -> None:
+def test_several_processes_come_to_the_same_counts_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 50)  # two whole batches and a rest
     scenarios = [Scenario(4, FaultConfig(p_fail=0.3)), Scenario(3)]
-    one, other = (measure(scenarios, seed=3, trials=1_100, workers=workers) for workers in (1, 2))
+    one, other = (measure(scenarios, seed=3, trials=110, workers=workers) for workers in (1, 2))
     assert one == other
-    assert [counts["trials"] for counts in one] == [1_100, 1_100]
-    assert one[0] == core_counts(scenarios[0], 3, 0, 1_100)
+    assert [counts["trials"] for counts in one] == [110, 110]
+    assert one[0] == core_counts(scenarios[0], 3, 0, 110)
 
 
 def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json(
@@ -47,8 +50,8 @@ def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json
 def test_every_report_fits_whatever_was_measured(name: str) -> None:
     report = REPORTS[name]
     for trials in (1, 7, 3_000):
-        counts = [core_counts(cell.scenario, 1, 0, min(trials, 30)) for cell in report.cells]
-        scaled = [{key: value * max(1, trials // 30) for key, value in one.items()} for one in counts]
+        counts = [core_counts(cell.scenario, 1, 0, min(trials, 10)) for cell in report.cells]
+        scaled = [{key: value * max(1, trials // 10) for key, value in one.items()} for one in counts]
         findings = findings_of([report], scaled, seed=1, trials=trials, engine="core")
         assert max(map(len, report_text(*findings.reports[0]).splitlines())) <= 80
         json.loads(findings.to_json(), parse_constant=pytest.fail)

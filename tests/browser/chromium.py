@@ -23,6 +23,8 @@ _FLAGS = (
     "--disable-dev-shm-usage",
     "--disable-sync",
     "--hide-scrollbars",
+    "--force-prefers-reduced-motion",  # else the CPU draws every running step 60 times a second
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,PreloadTopChromeWebUI",  # pages of the browser's own
     "--enable-precise-memory-info",
 )
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 import aiohttp
 import botocore.session
 import httpx
-import openai
 import pytest
 import redis
 import requests
@@ -92,6 +91,8 @@ def with_aiohttp(url: str) -> None:
 
 
 def with_openai(url: str) -> None:
+    import openai
+
     with openai.OpenAI(api_key="none", base_url=url, max_retries=0, timeout=WAIT_S) as client:
         client.models.list()
 

@@ -17,6 +17,7 @@ from agentraft_ray.providers import PROVIDERS
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.providers.asking import KEY
 from tests.unit.test_example_document_workflow import SEED_TRACE
 

@@ -16,11 +16,11 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.lean_python import LEAN_PATH
 from tests.serve.api_clients import PIPELINE, STEPS, TALLY, Followed, Plan, Sent, follow, send_all, tally_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.server]
 
-ROOT = Path(__file__).resolve().parents[2]
 PLAN = Plan(runs=60, at_a_time=16)
 _STOP_S = 60.0
 
@@ -54,7 +54,7 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
     """`agentraft serve` as a process of its own, over an embedded store in `folder`; its URL and its token."""
     settings = {
         **os.environ,
-        "PYTHONPATH": str(ROOT),
+        "PYTHONPATH": LEAN_PATH,
         "AGENTRAFT_HOME": str(folder / "store"),
         "AGENTRAFT_SERVE_REQUESTS_PER_S": "100000",
         "AGENTRAFT_SERVE_REQUESTS_BURST": "100000",

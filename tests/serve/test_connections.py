@@ -26,10 +26,10 @@ from tests.serve.served import Served, served
 ROOT = Path(__file__).resolve().parents[2]
 FILES = 256
 SILENT = 300
-ROUNDS_MIN, ROUNDS_MAX = 3, 12
+ROUNDS_MIN, ROUNDS_MAX = 3, 24
 AUDITS = 8
 ANSWERS, LATE_S = 150, 60.0
-ROUND_S = 1.0
+ROUND_S = 0.5
 _STOP_S = 60.0
 _SAY_NOTHING = """
 import socket, sys, time

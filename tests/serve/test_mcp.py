@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from importlib.util import find_spec
 from typing import Any
 
 import pytest
 
-pytest.importorskip("mcp", reason="mcp is an extra")
-
-from mcp import Client
-from mcp.client.streamable_http import streamable_http_client
-from mcp.shared._httpx_utils import create_mcp_http_client
-
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, served
+
+pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")  # slow to import: only where these tests run
 
 
 @asynccontextmanager
 async def agent(server: Served, token: str) -> AsyncIterator[Any]:
+    from mcp import Client
+    from mcp.client.streamable_http import streamable_http_client
+    from mcp.shared._httpx_utils import create_mcp_http_client
+
     http = create_mcp_http_client(headers={"Authorization": f"Bearer {token}"})
     async with http, Client(streamable_http_client(f"{server.url}/v1/mcp", http_client=http)) as client:
         yield client

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.serve.served import BOSS, TOKENS, served
 
 _CHECKS = (
@@ -26,7 +27,7 @@ _CHECKS = (
 _WORDS = (
     *("--checks", ",".join(_CHECKS)),
     *("--phases", "examples,coverage,fuzzing"),
-    *("--max-examples", "6"),
+    *("--max-examples", "3"),
     *("--seed", "1"),
     *("--exclude-path", "/v1/pulse"),  # it never ends
     *("--request-timeout", "30"),

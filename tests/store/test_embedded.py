@@ -23,6 +23,7 @@ from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.store.servers import binaries, running
 
 pytestmark = pytest.mark.server

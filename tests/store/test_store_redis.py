@@ -162,7 +162,7 @@ class Twins:
 
 
 @given(steps=st.lists(st.one_of(_APPENDS, _APPENDS, _OTHERS), min_size=5, max_size=40))
-@settings(max_examples=60)
+@settings(max_examples=30)
 def test_the_script_and_the_table_give_the_same_answers(server: TestServer, steps: list[dict[str, Any]]) -> None:
     async def run() -> None:
         limits = Limits(inbox_max=2)

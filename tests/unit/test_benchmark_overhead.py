@@ -24,6 +24,11 @@ from benchmarks.overhead.probe import (
 from benchmarks.overhead.report import report
 
 
+@pytest.fixture(autouse=True)
+def _short_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("benchmarks.overhead.probe._WARM_UP_STEPS", 60)
+
+
 def _load(steps_per_s: float) -> Load:
     sample = Sample(steps_per_s, 100.0, 200.0, 80.0, 25.0)
     server = ServerFacts("valkey 9.1.2", "always", 5, 0)

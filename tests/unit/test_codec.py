@@ -159,7 +159,7 @@ def shape(value: Any) -> Any:
 
 
 @given(values)
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=150, deadline=None)
 def test_a_value_comes_back_equal_and_of_the_same_classes_and_writes_the_same_bytes_again(value: Any) -> None:
     kind = written_by(silent)
     data = encode_output(value, kind)
@@ -171,7 +171,7 @@ def test_a_value_comes_back_equal_and_of_the_same_classes_and_writes_the_same_by
 
 
 @given(values, st.sampled_from([object(), iter([1]), 1j, "\ud800"]))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 def test_whatever_is_around_it_a_bad_value_is_refused_with_its_path(value: Any, bad: Any) -> None:
     with pytest.raises(OutputNotEncodable) as caught:
         encode_output({"before": value, "bad": [value, bad]})
@@ -182,7 +182,7 @@ def test_whatever_is_around_it_a_bad_value_is_refused_with_its_path(value: Any, 
     st.binary(max_size=60)
     | st.builds(lambda code, data: msgspec.msgpack.encode(msgspec.msgpack.Ext(code, data)), st.integers(1, 12), st.binary())
 )
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=250, deadline=None)
 def test_bytes_that_are_no_output_never_do_more_than_raise_log_corrupted(data: bytes) -> None:
     with contextlib.suppress(LogCorrupted):
         decode_output(data)

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.telemetry.metrics import METRICS, exported_names
+from tests.lean_python import LEAN_PATH
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs"
@@ -85,7 +86,7 @@ def test_the_code_of_a_page_runs_from_its_first_block_to_its_last(page: Path, tm
     assert blocks
     program = tmp_path / f"{page.stem.replace('-', '_')}.py"
     program.write_text("\n\n".join(blocks))
-    environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": str(ROOT), "PYTHONWARNINGS": "error"}  # no keys, no REDIS_URL
+    environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": LEAN_PATH, "PYTHONWARNINGS": "error"}  # no keys, no REDIS_URL
     done = subprocess.run([sys.executable, program], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     promised = [line.rpartition("  # ")[2] for code in blocks for line in code.splitlines() if line.lstrip().startswith("print(")]

@@ -14,6 +14,8 @@ from types import ModuleType
 import pytest
 
 import agentraft_ray.verifier
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
+from tests.unit.syntax_trees import tree_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
@@ -31,7 +33,7 @@ def modules() -> dict[str, Path]:
 
 def imports(file: Path) -> Iterator[tuple[str, str]]:
     """(module, name) of every `from module import name`; the house rules allow no other way between our files."""
-    for node in ast.walk(ast.parse(file.read_text())):
+    for node in ast.walk(tree_of(file)):
         if isinstance(node, ast.ImportFrom) and node.module:
             for alias in node.names:
                 yield node.module, alias.name
@@ -76,5 +78,5 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
 
 
 def test_no_two_public_classes_have_one_name() -> None:
-    classes = [node for file in modules().values() for node in ast.parse(file.read_text()).body if isinstance(node, ast.ClassDef)]
+    classes = [node for file in modules().values() for node in tree_of(file).body if isinstance(node, ast.ClassDef)]
     assert [name for name, count in Counter(node.name for node in classes).items() if count > 1 and not name.startswith("_")] == []

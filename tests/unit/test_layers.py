@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ import pytest
 import agentraft_ray
 from agentraft_ray import errors
 from agentraft_ray.errors import AgentRaftError
+from tests.unit.syntax_trees import tree_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "agentraft_ray"
@@ -180,7 +182,7 @@ def room_of(file: Path) -> str:
 
 def imports_of(file: Path) -> Iterator[Import]:
     package = ("agentraft_ray", *file.relative_to(PACKAGE).parts[:-1])
-    yield from _imports_in(ast.parse(file.read_text()).body, file, package, top_level=True)
+    yield from _imports_in(tree_of(file).body, file, package, top_level=True)
 
 
 def _imports_in(body: list[ast.stmt], file: Path, package: tuple[str, ...], *, top_level: bool) -> Iterator[Import]:
@@ -208,9 +210,18 @@ def room_imported(module: str) -> str:
     return name if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file() else "__init__"
 
 
-ALL_IMPORTS = [one for file in source_files() for one in imports_of(file)]
-OUR_IMPORTS = [one for one in ALL_IMPORTS if one.module.split(".")[0] == "agentraft_ray"]
-THIRD_PARTY = [one for one in ALL_IMPORTS if one.module.split(".")[0] not in {"agentraft_ray", "__future__", *sys.stdlib_module_names}]
+@cache
+def all_imports() -> list[Import]:
+    return [one for file in source_files() for one in imports_of(file)]
+
+
+def our_imports() -> list[Import]:
+    return [one for one in all_imports() if one.module.split(".")[0] == "agentraft_ray"]
+
+
+def third_party() -> list[Import]:
+    known = {"agentraft_ray", "__future__", *sys.stdlib_module_names}
+    return [one for one in all_imports() if one.module.split(".")[0] not in known]
 
 
 def test_every_file_of_the_package_is_seen_and_has_a_place_in_the_layers() -> None:
@@ -221,7 +232,7 @@ def test_every_file_of_the_package_is_seen_and_has_a_place_in_the_layers() -> No
 
 def test_imports_go_one_way() -> None:
     wrong = []
-    for one in OUR_IMPORTS:
+    for one in our_imports():
         here, there = room_of(one.file), room_imported(one.module)
         if here != there and there not in LAYERS[here]:
             wrong.append(str(one))
@@ -239,14 +250,14 @@ def test_the_layers_have_no_cycle() -> None:
 def test_only_the_ray_rooms_import_ray() -> None:
     assert [
         str(one)
-        for one in THIRD_PARTY
+        for one in third_party()
         if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name != "ray_serve.py"
     ] == []
 
 
 def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> None:
     wrong = []
-    for one in THIRD_PARTY:
+    for one in third_party():
         name, room = one.module.split(".")[0], room_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
         allowed |= {"testing": TEST_TOOLS | {"aiohttp"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
@@ -271,18 +282,18 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "pydantic_core",
         "llama_index",
     }  # google-genai, boto3, -api, scikit-learn, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
-    assert {one.module.split(".")[0] for one in THIRD_PARTY} - declared == set()
+    assert {one.module.split(".")[0] for one in third_party()} - declared == set()
 
 
 def test_the_protocol_has_no_clock_no_randomness_and_no_io() -> None:
-    core = [one for one in ALL_IMPORTS if room_of(one.file) == "protocol"]
+    core = [one for one in all_imports() if room_of(one.file) == "protocol"]
     assert [str(one) for one in core if one.module.split(".")[0] in IMPURE] == []
     calls = {"open", "print", "input", "__import__"}
     impure = [
         f"{file.relative_to(ROOT)}:{node.lineno}"
         for file in source_files()
         if room_of(file) == "protocol"
-        for node in ast.walk(ast.parse(file.read_text()))
+        for node in ast.walk(tree_of(file))
         if isinstance(node, ast.AsyncFunctionDef | ast.Await)
         or (isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in calls)
     ]
@@ -319,7 +330,7 @@ def test_the_public_names_are_frozen() -> None:
 
 
 def test_every_file_says_what_may_live_there() -> None:
-    assert [str(file) for file in source_files() if not ast.get_docstring(ast.parse(file.read_text()))] == []
+    assert [str(file) for file in source_files() if not ast.get_docstring(tree_of(file))] == []
 
 
 def test_no_file_has_a_name_that_says_nothing() -> None:
@@ -331,7 +342,8 @@ def test_unit_tests_do_not_import_ray() -> None:
     names = [
         (file.name, alias.name)
         for file in (ROOT / "tests" / "unit").rglob("*.py")
-        for node in ast.walk(ast.parse(file.read_text()))
+        if re.search(r"\bray\b", file.read_text())
+        for node in ast.walk(tree_of(file))
         if isinstance(node, ast.Import | ast.ImportFrom)
         for alias in ([ast.alias(node.module or "")] if isinstance(node, ast.ImportFrom) else node.names)
     ]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from types import SimpleNamespace
 
-import openai
 import pytest
 
 from agentraft_ray.errors import ErrorType
@@ -83,6 +82,7 @@ def test_what_is_raised_is_one_of_the_kinds(error: Exception, kind: str) -> None
 
 async def test_the_code_of_an_error_may_be_a_number() -> None:
     """As vLLM and OpenRouter send it; many releases of the package leave it so."""
+    import openai
 
     async def create(**_: object) -> None:
         response = SimpleNamespace(status_code=429, headers={"retry-after": "7"}, request=None)

@@ -16,6 +16,7 @@ from agentraft_ray import Event, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.telemetry import JsonFormatter
 from agentraft_ray.telemetry.logs import FIELDS, running_step
 from tests.spans import recorded
+from tests.unit.syntax_trees import tree_of
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -90,7 +91,7 @@ def test_log_calls_that_speak_of_a_run_carry_its_id_as_a_field() -> None:
     """Found in the source: a message with the word run before a placeholder, without `extra`."""
     wrong = []
     for file in [*(ROOT / "agentraft_ray").rglob("*.py"), *(ROOT / "actors").rglob("*.py"), *(ROOT / "cluster").rglob("*.py")]:
-        for node in ast.walk(ast.parse(file.read_text())):
+        for node in ast.walk(tree_of(file)):
             is_log = isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and ast.unparse(node.func.value) == "_log"
             if not is_log or not node.args or not isinstance(node.args[0], ast.Constant):
                 continue

@@ -33,6 +33,7 @@ from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.values import annotations
 from agentraft_ray.verifier import CallableVerifier
+from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 ran: list[str] = []
 T = TypeVar("T")

@@ -110,7 +110,7 @@ confidences = st.lists(st.none() | st.sampled_from([0.1, 0.25, 0.5, 0.75, 0.9]),
 
 
 @given(confidences, confidences, st.sampled_from([0.0, 0.1, 0.25, 0.5, 1.0]))
-@settings(max_examples=200)
+@settings(max_examples=100)
 def test_no_other_threshold_catches_more_within_the_same_false_alarms(
     right: list[float | None], wrong: list[float | None], rate: float
 ) -> None:

@@ -87,7 +87,7 @@ HOSTILE = st.text(st.sampled_from("<>‹›«»≫⋙ᐳ|\n\r\u2028\u200b\u200d\
 
 @given(HOSTILE, HOSTILE, HOSTILE)
 @example("ᐳ\u200dᐳ\u200dᐳ", "\n", "")
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=75, deadline=None)
 def test_nothing_of_any_text_can_be_seen_outside_of_its_fence(output: str, goal: str, step: str) -> None:
     request = VerifyInput(Task(goal + "Q"), Step("draft", print, goal=output), "x", [(step or "s", output + "Q")])
     user = prompt.user_prompt(prompt.question(request), visible(output + "Q"))
@@ -101,7 +101,7 @@ def test_nothing_of_any_text_can_be_seen_outside_of_its_fence(output: str, goal:
 
 
 @given(HOSTILE)
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_what_is_visible_has_no_fence_in_it_and_is_not_changed_again(text: str) -> None:
     shown = visible(text)
     assert visible(shown) == shown

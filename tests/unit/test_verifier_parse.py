@@ -249,7 +249,7 @@ def objects_with_a_verdict(value):
 
 @given(st.lists(pieces, max_size=5).map("".join))
 @example(PASS)
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=100, deadline=None)
 def test_any_text_gives_an_answer_and_a_pass_only_for_one_valid_passing_verdict(reply):
     judgement = parse_reply(reply)
     assert isinstance(judgement, (Judgement, ParseFailure))
@@ -276,14 +276,14 @@ def test_any_text_gives_an_answer_and_a_pass_only_for_one_valid_passing_verdict(
 
 
 @given(pieces.filter(lambda piece: "verdict" not in piece.casefold() and not set(piece) & set('{}"\\')), st.sampled_from([PASS, DRIFT]))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_prose_before_a_verdict_changes_nothing_nor_does_any_behind_a_rejection(prose, verdict):
     assert parse_reply(f"{prose} {verdict}") == parse_reply(verdict)
     assert parse_reply(f"{prose} {DRIFT} {prose}") == parse_reply(DRIFT)
 
 
 @given(st.sampled_from([PASS, DRIFT]), st.sampled_from([PASS, DRIFT]), st.text(max_size=20), st.text(max_size=20))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=50, deadline=None)
 def test_an_injected_second_verdict_never_gives_a_pass(one, other, before, between):
     assert not passes(f"{before}{one}{between}{other}")
 

@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.lean_python import LEAN_PATH
+
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = (ROOT / "docs" / "coming-from.md").read_text()
 SOON_S = 120
@@ -41,7 +43,7 @@ def code_below(heading: str) -> str:
 def check(code: str, place: Path) -> None:
     program = place / "buyer.py"
     program.write_text("\n".join([code_below("One agent, four times"), COUNTING, code]))
-    environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": str(ROOT)}  # no keys, no REDIS_URL
+    environment = {"PATH": "/usr/bin:/bin", "PYTHONPATH": LEAN_PATH}  # no keys, no REDIS_URL
     done = subprocess.run(
         [sys.executable, program], cwd=place, env=environment, capture_output=True, text=True, timeout=SOON_S, check=False
     )
