@@ -1,5 +1,9 @@
 """Every verifier of ours passes the suite that we publish."""
 
+import time
+
+import pytest
+
 from agentraft_ray import Criticality
 from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import (
@@ -118,3 +122,16 @@ class TestQuorum(VerifierConformance):
 class TestAheadBy(VerifierConformance):
     def verifier(self):
         return QuorumVerifier([RulesVerifier()] * 3, rule="ahead_by")
+
+
+@pytest.mark.parametrize("seconds_at_10_000", [0.1, 5.0])
+def test_the_suite_finds_a_verifier_that_takes_quadratic_time(monkeypatch, seconds_at_10_000):
+    spent = [0.0]
+
+    class Quadratic(VerifierConformance):
+        def ask(self, output):
+            spent[0] += seconds_at_10_000 * (len(output) / 10_000) ** 2
+
+    monkeypatch.setattr(time, "process_time", lambda: spent[0])
+    with pytest.raises(AssertionError, match="at twice the length"):
+        Quadratic().test_twice_the_text_takes_at_most_two_and_a_half_times_as_long()
