@@ -5,7 +5,7 @@ VENV_TRAIN ?= .venv-train
 SEEDS ?= 10000
 FROM ?= 0
 ARGS ?=
-JOBS ?= 2
+JOBS ?= 3
 # A program that takes an interpreter and the words for `pip install`, and does that faster: .ci/run names .ci/install.
 INSTALL_WITH ?=
 
@@ -33,10 +33,10 @@ $(READY): pyproject.toml constraints.txt
 run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")
 	@$(BIN)/python -m examples.audit_documents $(ARGS)
 
-# tests/conftest.py orders the work. One process for each core: a busy machine makes tests of live processes miss their deadlines.
+# tests/conftest.py orders the work. Three processes keep two cores busy; with more, tests of live processes miss their deadlines.
 # Plugins by name: pytest would compile anew every package that has one, to rewrite its assertions. It warns that xdist's
 # processes have imported xdist before it could.
-test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=2 processes (ARGS="-k name ...")
+test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=3 processes (ARGS="-k name ...")
 	@$(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p rerunfailures -p xdist.plugin \
 		-W ignore::pytest.PytestAssertRewriteWarning -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
 

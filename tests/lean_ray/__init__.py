@@ -5,7 +5,8 @@ Its server, its raylets and its workers are the real ones. Two things differ fro
 - The helper processes that no test uses do not run: the dashboard, the agents and the monitors. Each costs one to four seconds of CPU.
 - A node imports Ray and the actors once, and forks its workers from that process. A worker then costs a third of the CPU.
 
-The test of what a Ray leaves behind (processes, files, secrets) uses a stock Ray. So do all tests on another release of Ray.
+The test of what a Ray leaves behind (processes, files, secrets) uses a stock Ray. So do all tests on another release of Ray, and
+all tests with ``STOCK_RAY=1`` in the environment.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def lean_ray(*keeps: str, preload: Iterable[str] = ()) -> dict[str, str]:
     runtime environments.
     `preload` = further modules that a node imports once for all its workers.
     """
-    if not version("ray").startswith(_RELEASE):
+    if os.environ.get("STOCK_RAY") or not version("ray").startswith(_RELEASE):
         return {"PYTHONPATH": str(_FOLDER.parents[1]), "RAY_USAGE_STATS_ENABLED": "0"}
     metrics = {} if "dashboard_agent" in keeps else {"RAY_enable_metrics_collection": "0"}
     path = os.pathsep.join([str(_FOLDER.parents[1]), str(_FOLDER)])
