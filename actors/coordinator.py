@@ -14,21 +14,29 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.actors.admissions import Admissions
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.failover import Failover
-from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, PendingRuns
+from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, Admissions, PendingRuns
 from agentraft_ray.actors.pipelines import LiveRun, LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.client_messages import EventNotification, RunSubmission, outcome_of
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
-from agentraft_ray.actors.rpc.messages import Loaded, Reply, StepRequest, VerdictRequest, decode, encode
+from agentraft_ray.actors.rpc.messages import (
+    EventNotification,
+    Loaded,
+    Reply,
+    RunSubmission,
+    StepRequest,
+    VerdictRequest,
+    decode,
+    encode,
+    outcome_of,
+)
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
-from agentraft_ray.actors.rpc.subscriptions import Subscriptions
+from agentraft_ray.actors.rpc.server import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher

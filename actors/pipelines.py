@@ -19,9 +19,9 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.run_log import changed_between
+from agentraft_ray.runtime.scheduler import ActiveRun
 from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["LiveRun", "LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]

@@ -10,9 +10,9 @@ from functools import partial
 
 import msgspec
 
-from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
+from agentraft_ray.actors.breaker.client import ClusterGuard
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LoadDefinition, LongPollActor, OpenStore, Request
+from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LongPollActor, OpenStore, Request
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import Peer
 from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, Score, Scored, VerdictRequest, decode, encode
@@ -26,7 +26,7 @@ from agentraft_ray.providers.connections import ProviderConnections, Visit, visi
 from agentraft_ray.providers.rate_limiter import EndpointGuard
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions
-from agentraft_ray.runtime.outputs import History, LoggedOutputs, task_copy
+from agentraft_ray.runtime.outputs import History, task_copy
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault

@@ -93,7 +93,7 @@ class VLLMVerifierActor(LongPollActor):
         return Scored(request.ask.ticket, done)
 
     def name(self, request: Request) -> str:
-        """See `task_pool.Host`."""
+        """See `JobHost`."""
         return "the engine"
 
     def failed(self, request: Request, error: BaseException) -> Reply:

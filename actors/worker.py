@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LoadDefinition, LongPollActor, OpenStore, Request
+from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, LongPollActor, OpenStore, Request
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Answered, Reply, Returning, StepRequest, StepWaits, decode, encode
@@ -30,13 +30,10 @@ from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.child_runs import ChildRuns, lenders
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.event_loop import EventLoopThread, give_threads
-from agentraft_ray.runtime.executor import SpeculativeSteps, StepRunner, executions_of
 from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.runtime.outputs import LoggedOutputs, LoggedRuns
 from agentraft_ray.runtime.sanitize import described, traceback_of
-from agentraft_ray.runtime.steps import RunningStep, StepThreads
-from agentraft_ray.runtime.task_pool import TaskPool
+from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, executions_of
+from agentraft_ray.runtime.threads import EventLoopThread, StepThreads, give_threads
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
 

@@ -15,12 +15,13 @@ from enum import Enum
 from functools import lru_cache, partial
 from typing import Any, Literal, Protocol, overload
 
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline
+from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import Undecided
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "Task", "run_id_of", "step"]
+__all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "Task", "step"]
+
 
 StepFunction = Callable[["StepContext"], Any]
 StepFn = StepFunction
@@ -43,14 +44,6 @@ class Task:
     goal: str
     inputs: dict[str, Any] = field(default_factory=dict)
     id: str = field(default_factory=lambda: uuid.uuid4().hex[:12])
-
-
-def run_id_of(task: Task, run_id: str | None) -> str:
-    """The id of a run of `task`: `run_id`, else that of the task. Raises InvalidConfig for what is no task."""
-    if not isinstance(task, Task):
-        written = f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
-        raise InvalidConfig(f"a run needs a Task, not {type(task).__name__}; write {written}")
-    return run_id or task.id
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,7 +360,7 @@ class Pipeline:
         self.name = name
         self.undecided = undecided
         self.repeats = 1
-        self.output_types: Any = None  # see `checkpoint.output_types`, which keeps here what it has found out in this process
+        self.output_types: Any = None  # see `runtime.outputs`, which keeps here what it has found out in this process
         self._block = tuple(item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps)
         if not self._block:
             raise InvalidPipeline(f"pipeline {name!r} has no steps")

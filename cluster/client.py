@@ -13,8 +13,8 @@ import uvloop
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.client_messages import RunSubmission
 from agentraft_ray.actors.rpc.lines import Peer
+from agentraft_ray.actors.rpc.messages import RunSubmission
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.coordinator_client import CLOSED, CoordinatorClient, Subscriber, error_of
@@ -23,12 +23,11 @@ from agentraft_ray.identity import check_run_id
 from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
+from agentraft_ray.result import RunResult, error_result
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
-from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.observers import EventSink
-from agentraft_ray.runtime.results import error_result
 from agentraft_ray.runtime.run_log import task_record
+from agentraft_ray.runtime.threads import EventLoopThread
 from agentraft_ray.telemetry.tracing import current_trace
 
 __all__ = ["ClusterClient"]

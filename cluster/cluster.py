@@ -16,23 +16,22 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.api import wrap
 from agentraft_ray.cluster import ray_session
-from agentraft_ray.cluster.actor_factory import NameTaken
 from agentraft_ray.cluster.client import ClusterClient
 from agentraft_ray.cluster.coordinator import ClusterCoordinator, ClusterRun
-from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
+from agentraft_ray.cluster.deployment import Deployment, NameTaken, coordinator_settings
 from agentraft_ray.cluster.progress import Progress
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.cluster.stores import store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
-from agentraft_ray.pipeline import Pipeline, Task, run_id_of
+from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.runtime.engine import Environment, LocalBreakers
+from agentraft_ray.runtime.executor import Environment, LocalBreakers
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.observers import EventHook
-from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.steps import StepThreads
+from agentraft_ray.runtime.run_log import RunLogs, run_id_of
+from agentraft_ray.runtime.threads import StepThreads
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Cluster"]

@@ -17,11 +17,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray.actors.rpc.client_messages import (
+from agentraft_ray.actors.rpc.lines import Peer, PeerLost
+from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     UNKNOWN_DEFINITION,
     EventNotification,
     Failed,
+    Loaded,
     Notification,
     NotificationPage,
     Outcome,
@@ -30,11 +32,11 @@ from agentraft_ray.actors.rpc.client_messages import (
     SubmissionAccepted,
     SubmissionReplies,
     SubscriptionStarted,
+    decode,
+    encode,
     result_of,
 )
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
-from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
-from agentraft_ray.actors.rpc.subscriptions import process_of
+from agentraft_ray.actors.rpc.server import process_of
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
@@ -42,11 +44,10 @@ from agentraft_ray.events import event_of
 from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_record
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.result import RunResult, StepRun
+from agentraft_ray.result import Commits, RunResult, StepRun, steps_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
-from agentraft_ray.runtime.results import Commits, steps_of
 from agentraft_ray.runtime.run_log import RunLogs
 
 __all__ = ["CLOSED", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sized
 from typing import Any
 
-from agentraft_ray.actors.rpc.client_messages import Outcome
+from agentraft_ray.actors.rpc.messages import Outcome
 from agentraft_ray.cluster.client import ClusterClient
 from agentraft_ray.cluster.coordinator_client import CLOSED, Subscriber
 from agentraft_ray.cluster.progress import Progress, ProgressLine, Tally

@@ -1,4 +1,4 @@
-"""Messages between actors: plain values as msgpack bytes. Ray carries bytes at a fixed price; it would pickle anything else.
+"""Messages between actors, and between a program and the coordinators: plain values as msgpack bytes, never pickled.
 
 A *ticket* numbers a request among those of one incarnation of a coordinator. Requests and replies travel in batches; a reply comes
 when its work is done, not when its batch is. None of them is ever stored: the log has its own records (`protocol/records.py`).
@@ -6,32 +6,62 @@ when its work is done, not when its batch is. None of them is ever stored: the l
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
-from agentraft_ray.protocol.messages import RunStep, SpeculationReturned, StepAsked, StepRaised, StepReturned, VerdictReturned, Verify
-from agentraft_ray.protocol.records import TaskRecord
-from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.errors import AgentRaftError, ErrorType
+from agentraft_ray.protocol.messages import (
+    Announce,
+    RunStep,
+    SpeculationReturned,
+    StepAsked,
+    StepRaised,
+    StepReturned,
+    VerdictReturned,
+    Verify,
+)
+from agentraft_ray.protocol.plan import BudgetSpec
+from agentraft_ray.protocol.records import TaskRecord, Wait
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import RunResult, StepRun, standing_of
+from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
 from agentraft_ray.verifier.vllm.settings import Scores
 
 __all__ = [
+    "COORDINATOR_FULL",
+    "UNKNOWN_DEFINITION",
     "Answered",
     "DefinitionMissing",
     "EngineState",
+    "EventNotification",
+    "Failed",
     "Loaded",
+    "Notification",
+    "NotificationPage",
+    "Outcome",
     "Pong",
     "Reply",
     "Returning",
+    "RunSubmission",
     "Score",
     "Scored",
     "SessionChanged",
     "StepRequest",
     "StepWaits",
+    "SubmissionAccepted",
+    "SubmissionReplies",
+    "SubscriptionStarted",
     "VerdictRequest",
     "decode",
     "encode",
+    "failure_of",
+    "outcome_of",
+    "result_of",
 ]
+
 
 T = TypeVar("T")
 
@@ -143,6 +173,190 @@ class Pong(_Message, frozen=True):
     incarnation: str
     pid: int
     lag_s: float
+
+
+# --- between a program and the coordinators ---------------------------------------------------------------------------------------
+
+
+UNKNOWN_DEFINITION = "UnknownDefinition"
+"""In `Accepted.error`: register the definition, then submit again."""
+
+COORDINATOR_FULL = "ShardFull"
+"""In `Accepted.error`: nothing was done, submit again; other runs must end first."""
+
+
+class RunSubmission(_Message, frozen=True):
+    """Run a task, or resume it. `definition` = identity of its compiled, b"" where the coordinator must find that by itself. `task` is
+    None for a run that must exist. `listening`: its events are wanted. `trace` = the context of the span that submits it, "" for none.
+    `budget` = that of a new run, None for that of its definition."""
+
+    run_id: str
+    definition: bytes
+    task: TaskRecord | None
+    listening: bool = False
+    trace: str = ""
+    budget: BudgetSpec | None = None
+
+
+class SubmissionAccepted(_Message, frozen=True):
+    """The run exists, durably; or why it does not: an error class of ours, its text and its fields."""
+
+    run_id: str
+    created: bool = False
+    error: str = ""
+    message: str = ""
+    fields: dict[str, str | int | float | bool | None] = {}
+
+
+class Outcome(_Message, frozen=True, tag=1):
+    """How a run ended, or what it waits for (`status` "waiting"). `output` = the encoded output of a run that succeeded, which its
+    `last_step` has returned."""
+
+    run_id: str
+    status: str
+    output: bytes | None = None
+    verified: int = 0
+    steps_total: int = 0
+    rollbacks: int = 0
+    cost: Cost = FREE
+    error_kind: str = ""
+    error: str | None = None
+    error_fields: dict[str, str | int | float | bool | None] = {}
+    waits: tuple[Wait, ...] = ()
+    resume_at: float | None = None
+    last_step: str = ""
+
+
+class EventNotification(_Message, frozen=True, tag=2):
+    """An event of a run."""
+
+    run_id: str
+    announce: Announce
+
+
+class SubscriptionStarted(_Message, frozen=True, tag=3):
+    """From log position `index` on, the events of this run come as `EventNotification`; earlier ones are in the log."""
+
+    run_id: str
+    index: int
+
+
+class Failed(_Message, frozen=True, tag=4):
+    """The coordinator cannot resume a run: the class, text and fields of an AgentRaft error. The run's log is as it was."""
+
+    run_id: str
+    error: str
+    message: str
+    fields: dict[str, str | int | float | bool | None] = {}
+
+
+Notification = Outcome | EventNotification | SubscriptionStarted | Failed
+
+
+class SubmissionReplies(_Message, frozen=True):
+    """The answers to a batch of submissions, in its order. `session` as in `NotificationPage`: notifications about these runs belong to
+    it."""
+
+    session: str
+    answers: list[SubmissionAccepted]
+
+
+class NotificationPage(_Message, frozen=True):
+    """What a client has not confirmed yet: notifications of its `session`, the first of which has the number `start`.
+
+    If the session of a submission has ended, there are no notifications about its run: submit it again.
+    """
+
+    session: str
+    start: int
+    notifications: list[Notification]
+
+
+def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:
+    """The notification about a run that has finished or waits; `output` = the encoded output of its last step."""
+    standing = standing_of(state)
+    return Outcome(
+        state.run_id,
+        standing.status,
+        output,
+        standing.verified_count,
+        standing.steps_total,
+        standing.rollbacks,
+        standing.cost,
+        standing.error_kind,
+        standing.error,
+        _plain(standing.error_fields),
+        state.parked or (),
+        resume_at,
+        state.plan.spec.block[-1].name,
+    )
+
+
+def failure_of(run_id: str, error: AgentRaftError) -> Failed:
+    """The notification about a run that cannot be resumed."""
+    return Failed(run_id, type(error).__name__, str(error), _plain(error.fields))
+
+
+def result_of(outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elapsed_ms: float) -> RunResult:
+    """What the user sees. `output_type` = the type that the last step declares, None for plain data."""
+    success = outcome.status == "succeeded"
+    return RunResult(
+        task_id=outcome.run_id,
+        success=success,
+        output=decode_output(outcome.output, output_type) if success and outcome.output is not None else None,
+        steps=steps,
+        rollbacks=outcome.rollbacks,
+        elapsed_ms=elapsed_ms,
+        error=outcome.error,
+        status=outcome.status,  # type: ignore[arg-type]
+        waiting_for=tuple(map(str, outcome.waits)),
+        verified_count=outcome.verified,
+        steps_total=outcome.steps_total,
+        cost=outcome.cost,
+        error_kind=outcome.error_kind,
+        error_fields=fields_of(outcome.error_fields),
+        resume_at=outcome.resume_at,
+    )
+
+
+def fields_of(fields: dict[str, Any]) -> dict[str, Any]:
+    """The fields of an error as its class has them."""
+    if fields.get("error_type"):
+        return {**fields, "error_type": ErrorType(fields["error_type"])}
+    return dict(fields)
+
+
+class StepsOnDemand(Sequence[StepRun]):
+    """The steps of a run, read from its log on first access."""
+
+    def __init__(self, load: Callable[[], Sequence[StepRun]]) -> None:
+        self._load = load
+        self._steps: Sequence[StepRun] | None = None
+
+    def _all(self) -> Sequence[StepRun]:
+        if self._steps is None:
+            self._steps = self._load()
+        return self._steps
+
+    def __len__(self) -> int:
+        return len(self._all())
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._all()[index]
+
+    def __repr__(self) -> str:
+        return "<steps, read from the log on access>" if self._steps is None else repr(self._steps)
+
+    def __reduce__(self) -> Any:
+        return list, (list(self),)
+
+
+def _plain(fields: dict[str, Any]) -> dict[str, Any]:
+    return {name: value.value if isinstance(value, ErrorType) else value for name, value in fields.items() if _is_plain(value)}
+
+
+def _is_plain(value: object) -> bool:
+    return value is None or isinstance(value, (str, int, float, bool))
 
 
 _encoder = msgspec.msgpack.Encoder()

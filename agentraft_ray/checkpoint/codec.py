@@ -248,7 +248,7 @@ class Codec:
 def encode_output(value: Any, wanted: Any = None) -> bytes:
     """`value` as bytes, the same on every store. The same value gives the same bytes.
 
-    `wanted` = the `OutputType` of the step that returned it (see `output_types`), None for the inputs of a task. docs/values.md lists
+    `wanted` = the `OutputType` of the step that returned it (see `runtime.outputs`), None for the inputs of a task. docs/values.md lists
     what is kept, and what is refused.
 
     Raises:

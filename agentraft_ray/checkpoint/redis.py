@@ -8,17 +8,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-import struct
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
 from copy import copy
-from functools import lru_cache
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import Any, Self, TypeVar, cast
+
+from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,
-    AnswerKind,
     AppendEntry,
     Command,
     NewRun,
@@ -29,16 +30,16 @@ from agentraft_ray.checkpoint.base import (
     check_entries,
     revoked,
 )
-from agentraft_ray.checkpoint.calls import LoopState, ServerAddress, ServerCalls
-from agentraft_ray.checkpoint.connections import OwnServer, is_foreign_type, pack
+from agentraft_ray.checkpoint.connections import OwnServer, ServerConnections, StoreRetries, as_lost, is_foreign_type, pack
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.group_commit import CommitTally, Write, one_write
+from agentraft_ray.checkpoint.group_commit import CommitTally, GroupCommit, Write, one_write
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import inbox_full
-from agentraft_ray.checkpoint.redis_url import parse_durability
+from agentraft_ray.checkpoint.redis_url import Barrier, Durability, connect, parse_durability, parse_url, verify_durability
 from agentraft_ray.checkpoint.scripts import (
     DENIED,
     DOCUMENTS,
+    INDEX,
     KEEP_SAVED,
     RELEASE,
     RENEW,
@@ -47,108 +48,229 @@ from agentraft_ray.checkpoint.scripts import (
     TRANSITION,
     Keys,
     Op,
-    frame,
-    frame_list,
+    admission_of,
+    admit_item,
+    answer_of,
+    append_item,
+    as_store_error,
+    meta_of,
+    refused,
+    sha1,
 )
-from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id, check_run_ids
+from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
+from agentraft_ray.identity import check_run_id, check_run_ids
 from agentraft_ray.limits import Limits
 
-__all__ = ["RedisCheckpointStore"]
-
-_NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
-_length = struct.Struct(">I").pack
-_STATUS = {"open": 1, "parked": 2, "finished": 3}
-_APPENDED = AnswerKind.APPENDED
+__all__ = ["LoopState", "RedisCheckpointStore", "ServerAddress", "ServerCalls"]
 
 
-def _packed(token: OwnerToken) -> bytes:
-    return f"{token.epoch}:{token.owner}".encode()
+T = TypeVar("T")
+_VISIT_S = 1.0  # without reading
+_RESERVED = 3  # connections that reads leave free: for the writer, the check of its durability, and leases
 
 
-@lru_cache(maxsize=4096)
-def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None) -> bytes:
-    """What most appends of one owner have in common."""
-    return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
+@dataclass(slots=True)
+class LoopState:
+    """What a store holds on one event loop."""
+
+    connections: ServerConnections
+    writer: GroupCommit
+    reads: asyncio.Semaphore
+    leases: asyncio.Semaphore
+    guard: AsyncGenerator[None, None]
 
 
-def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
-    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
-    wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
-    parts = [
-        _append_header(wide, entry.status, leased, entry.token, entry.claim),
-        _length(entry.index),
-        _length(len(entry.append_id)),
-        entry.append_id,
-        _length(len(entry.head)),
-        entry.head,
-        _length(len(entry.new_head)),
-        entry.new_head,
-        _length(len(entry.records)),
-    ]
-    for record in entry.records:
-        parts += (_length(len(record)), record)
-    if not wide:
-        return b"".join(parts), keys.core(entry.run_id)
-    taken = [command_id.encode() for command_id in entry.taken]
-    parts.append(frame((entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))))
-    return b"".join(parts), keys.run(entry.run_id)
+@dataclass(frozen=True, slots=True)
+class ServerAddress:
+    """Where and how to connect. `server` is an embedded one, restarted when it has ended."""
+
+    url: str
+    durability: Durability
+    max_connections: int
+    timeout_s: float
+    options: Mapping[str, Any]
+    server: OwnServer | None
 
 
-def admit_item(new: NewRun, nonce: bytes) -> bytes:
-    """The item of an admission; `nonce` identifies our own retry."""
-    meta, append_id = new.meta(), b"" if new.claim is None else new.claim.append_id
-    fields = (new.admission, *frame_list(new.records), meta.head, nonce, _packed(meta.token), append_id, *frame_list(_flat(new.blobs)))
-    return Op.ADMIT + frame(fields)
+class ServerCalls:
+    """The calls of one store, from any number of event loops and threads."""
+
+    def __init__(self, address: ServerAddress, keys: Keys, limits: Limits) -> None:
+        if address.max_connections <= _RESERVED:
+            raise InvalidConfig(f"max_connections={address.max_connections} is too few: it takes {_RESERVED} and some to read")
+        self.shown_url = parse_url(address.url).url
+        self._address = address
+        self._keys = keys
+        self._limits = limits
+        self.tally = CommitTally()
+        self._loops: dict[asyncio.AbstractEventLoop, LoopState] = {}
+        self._loops_lock = threading.Lock()
+        self._blocking: Any = None
+        self._blocking_lock = threading.Lock()
+        self._readers = 0  # threads that read now, on those connections
+        self._visit: threading.Timer | None = None  # ends the use of a server that was joined for reading alone
+
+    async def here(self) -> LoopState:
+        """The connections of the running event loop; not connected yet at the first time."""
+        loop = asyncio.get_running_loop()
+        here = self._loops.get(loop)
+        if here is not None:
+            return here
+        timeout_s, most = self._address.timeout_s, self._address.max_connections
+        connections = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
+        wait_ms = int(min(2.0, timeout_s / 2) * 1000)
+        writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
+        here = LoopState(connections, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), _closing(connections))
+        with self._loops_lock:
+            self._loops = {one: held for one, held in self._loops.items() if not one.is_closed()} | {loop: here}
+        # An event loop closes its asynchronous generators when it ends: a store that was not closed then closes its sockets.
+        await anext(here.guard)
+        return here
+
+    def _connect(self, *, blocking: bool, max_connections: int) -> Any:
+        words: dict[str, Any] = {"timeout_s": self._address.timeout_s, **self._address.options}
+        words |= {"blocking": blocking, "max_connections": max_connections}
+        return connect(self._address.url, **words)
+
+    async def verify(self, client: Any, node: Any = None) -> Barrier:
+        """See `verify_durability`."""
+        return await verify_durability(client, self._address.durability, can_wait=True, node=node)
+
+    async def revive(self) -> None:
+        """Start or join the server if it is ours."""
+        if self._address.server is not None:
+            await asyncio.to_thread(self._address.server.ensure)
+
+    async def close(self) -> None:
+        """Finish the calls in flight on this loop, close its connections, and leave an embedded server."""
+        with self._blocking_lock:
+            client, self._blocking = self._blocking, None
+        if client is not None:
+            client.close()
+        with self._loops_lock:
+            here = self._loops.pop(asyncio.get_running_loop(), None)
+        if here is not None:
+            await here.writer.settled()
+            await here.guard.aclose()
+        if self._address.server is not None:
+            await asyncio.to_thread(self._address.server.leave)
+
+    async def read(self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False) -> T:
+        """Make a call that may be repeated. Bounded in number, so that there is always a connection for it."""
+        here = await self.here()
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        async with here.leases if lease else here.reads:
+            while True:
+                try:
+                    return await _heeding_cancellation(call(here.connections.client))
+                except (RedisError, OSError) as error:
+                    await here.connections.repair(await retries.wait_out(error, key), (TRANSITION, INDEX))
+
+    async def run_script(self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False) -> Any:
+        """Run a script that may be repeated."""
+
+        async def run(client: Any) -> Any:
+            try:
+                return await client.evalsha(sha1(script), len(keys), *keys, *args)
+            except NoScriptError:
+                return await client.eval(script, len(keys), *keys, *args)
+
+        return await self.read(run, keys[0], lease=lease)
+
+    async def load_scripts(self) -> None:
+        """Load the writer's scripts on the server. Raises StoreError where the user may not do that, because no write would go."""
+
+        async def load(client: Any) -> None:
+            for script in (TRANSITION, INDEX):
+                await client.script_load(script)
+
+        await self.read(load, "")
+
+    async def ask_as_writer(self, key: str, command: bytes) -> Any:
+        """Make a repeatable call over the connection that writes, which connects it and has its durability checked."""
+        here = await self.here()
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        while True:
+            try:
+                reply = await _heeding_cancellation(here.connections.exchange(key, command))
+                if isinstance(reply, Exception):
+                    raise reply
+                return reply
+            except (RedisError, OSError) as error:
+                await here.connections.repair(await retries.wait_out(error, key))
+
+    def read_blocking(self, call: Callable[[Any], T], key: str) -> T:
+        """Make a repeatable call without an event loop, on separate connections."""
+        with self._blocking_lock:
+            if self._blocking is None:
+                self._blocking = self._connect(blocking=True, max_connections=4)
+            client = self._blocking
+            self._readers += 1
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        try:
+            while True:
+                try:
+                    return call(client)
+                except (RedisError, OSError) as error:
+                    retries.wait_out_blocking(error, key)
+                    if self._address.server is not None:
+                        self._address.server.ensure()
+        finally:
+            self._has_read()
+
+    def _has_read(self) -> None:
+        """A read from a closed store, as by the steps of a result, may have started its server: that ends soon after."""
+        server = self._address.server
+        with self._blocking_lock:
+            self._readers -= 1
+            if server is None or not server.joined or self._is_open():
+                return
+            if self._visit is not None:
+                self._visit.cancel()
+            self._visit = threading.Timer(_VISIT_S, self._end_visit)
+            self._visit.daemon = True
+            self._visit.start()
+
+    def _is_open(self) -> bool:
+        """Whether an event loop uses this store."""
+        return any(not loop.is_closed() for loop in self._loops)
+
+    def _end_visit(self) -> None:
+        server = self._address.server
+        with self._blocking_lock:
+            if server is None or self._readers or self._is_open():
+                return
+            client, self._blocking = self._blocking, None
+        if client is not None:
+            client.close()
+        with contextlib.suppress(StoreUnavailable, OSError):  # the next one that uses the directory finds it
+            server.leave()
 
 
-def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
-    """What the script's `reply` says about an append."""
-    if reply == 1:
-        return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
-    if isinstance(reply, Exception):
-        return _value(reply)
-    word = reply[0]
-    if word == b"foreign":
-        return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
-    if word == b"error":
-        return StoreError(f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}", run_id=entry.run_id)
-    return Answer(_NOT_DONE[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+async def _heeding_cancellation(work: Awaitable[T]) -> T:
+    """Await a call of the client; a cancellation always comes through.
+
+    The client uses `asyncio.wait_for`, which before Python 3.12 swallows a cancellation that arrives together with the reply (CPython issue
+    86296): the cancelling task would then wait forever. In a separate task it can only swallow that task's.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(task)
+    except RuntimeError as error:
+        raise as_lost(error) from None
+    except asyncio.CancelledError:
+        task.cancel()
+        await asyncio.wait([task])
+        if not task.cancelled():
+            task.exception()  # its result is not needed
+        raise
 
 
-def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
-    """What the script's `reply` says about an admission. Raises StoreError."""
-    meta = meta_of(run_id, reply, url)
-    if meta is None:
-        raise StoreError(f"the store at {url} did not create run {run_id!r} and does not have it; read its log", run_id=run_id)
-    return Admission(reply[0] == 1, meta)
-
-
-def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
-    """A run as the script's `reply` shows it. Raises StoreError."""
-    if isinstance(reply[0], bytes):
-        if reply[0] == b"missing":
-            return None
-        raise refused(run_id, reply, url)
-    _, token, index, head, status, admission, outcome, expired, size = reply
-    return RunMeta(_token(token), index, head, status.decode(), admission, outcome.decode(), bool(expired), size)
-
-
-def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
-    """The error for a reply that begins with a word."""
-    text = reply[1].decode()
-    if reply[0] == b"foreign":
-        return ForeignKey(f"key {text!r} holds a value of a type that is not ours; choose another prefix=", key=text)
-    return StoreError(f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions")
-
-
-def _token(packed: bytes) -> OwnerToken:
-    epoch, _, owner = packed.decode().partition(":")
-    return OwnerToken(int(epoch), owner) if epoch else NO_OWNER
-
-
-def _flat(blobs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
-    return [part for blob in blobs for part in blob]
+async def _closing(connections: ServerConnections) -> AsyncGenerator[None, None]:
+    try:
+        yield
+    finally:
+        await connections.close()
 
 
 _CHUNK = 500  # runs looked at in one round trip of a sweep
@@ -569,10 +691,5 @@ def _claimed_from(entry: AppendEntry) -> str:
 
 def _raised(reply: Any) -> Any:
     if isinstance(reply, Exception):
-        raise _value(reply)
+        raise as_store_error(reply)
     return reply
-
-
-def _value(error: Exception) -> StoreError:
-    """What went wrong, as the port gives it: a setting that keeps our server from starting is a failure of the store too."""
-    return error if isinstance(error, StoreError) else StoreError(str(error))

@@ -1,12 +1,23 @@
-"""The Lua scripts that fence appends on a Redis server, the framing of their arguments, and the registry of all keys. No I/O here."""
+"""The Lua scripts that fence appends on a Redis server, their arguments and replies, and the registry of all keys. No I/O here."""
 
 from __future__ import annotations
 
 import hashlib
 import struct
 from collections.abc import Iterable, Sequence
-from functools import cache
-from typing import NamedTuple
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
+
+from agentraft_ray.checkpoint.base import (
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+)
+from agentraft_ray.errors import ForeignKey, StoreError
+from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken
 
 __all__ = [
     "DENIED",
@@ -20,10 +31,18 @@ __all__ = [
     "TRANSITION",
     "Keys",
     "Op",
+    "admission_of",
+    "admit_item",
+    "answer_of",
+    "append_item",
+    "as_store_error",
     "frame",
     "frame_list",
+    "meta_of",
+    "refused",
     "sha1",
 ]
+
 
 _length = struct.Struct(">I").pack
 
@@ -471,3 +490,102 @@ class Keys:
         if head == f"{self.prefix}:lease":
             return bool(inside) and not suffix
         return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "barrier"}
+
+
+_NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
+_STATUS = {"open": 1, "parked": 2, "finished": 3}
+_APPENDED = AnswerKind.APPENDED
+
+
+def _packed(token: OwnerToken) -> bytes:
+    return f"{token.epoch}:{token.owner}".encode()
+
+
+@lru_cache(maxsize=4096)
+def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None) -> bytes:
+    """What most appends of one owner have in common."""
+    return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
+
+
+def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
+    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
+    wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
+    parts = [
+        _append_header(wide, entry.status, leased, entry.token, entry.claim),
+        _length(entry.index),
+        _length(len(entry.append_id)),
+        entry.append_id,
+        _length(len(entry.head)),
+        entry.head,
+        _length(len(entry.new_head)),
+        entry.new_head,
+        _length(len(entry.records)),
+    ]
+    for record in entry.records:
+        parts += (_length(len(record)), record)
+    if not wide:
+        return b"".join(parts), keys.core(entry.run_id)
+    taken = [command_id.encode() for command_id in entry.taken]
+    parts.append(frame((entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))))
+    return b"".join(parts), keys.run(entry.run_id)
+
+
+def admit_item(new: NewRun, nonce: bytes) -> bytes:
+    """The item of an admission; `nonce` identifies our own retry."""
+    meta, append_id = new.meta(), b"" if new.claim is None else new.claim.append_id
+    fields = (new.admission, *frame_list(new.records), meta.head, nonce, _packed(meta.token), append_id, *frame_list(_flat(new.blobs)))
+    return Op.ADMIT + frame(fields)
+
+
+def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
+    """What the script's `reply` says about an append."""
+    if reply == 1:
+        return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+    if isinstance(reply, Exception):
+        return as_store_error(reply)
+    word = reply[0]
+    if word == b"foreign":
+        return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
+    if word == b"error":
+        return StoreError(f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}", run_id=entry.run_id)
+    return Answer(_NOT_DONE[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+
+
+def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
+    """What the script's `reply` says about an admission. Raises StoreError."""
+    meta = meta_of(run_id, reply, url)
+    if meta is None:
+        raise StoreError(f"the store at {url} did not create run {run_id!r} and does not have it; read its log", run_id=run_id)
+    return Admission(reply[0] == 1, meta)
+
+
+def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
+    """A run as the script's `reply` shows it. Raises StoreError."""
+    if isinstance(reply[0], bytes):
+        if reply[0] == b"missing":
+            return None
+        raise refused(run_id, reply, url)
+    _, token, index, head, status, admission, outcome, expired, size = reply
+    return RunMeta(_token(token), index, head, status.decode(), admission, outcome.decode(), bool(expired), size)
+
+
+def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
+    """The error for a reply that begins with a word."""
+    text = reply[1].decode()
+    if reply[0] == b"foreign":
+        return ForeignKey(f"key {text!r} holds a value of a type that is not ours; choose another prefix=", key=text)
+    return StoreError(f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions")
+
+
+def _token(packed: bytes) -> OwnerToken:
+    epoch, _, owner = packed.decode().partition(":")
+    return OwnerToken(int(epoch), owner) if epoch else NO_OWNER
+
+
+def _flat(blobs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+    return [part for blob in blobs for part in blob]
+
+
+def as_store_error(error: Exception) -> StoreError:
+    """What went wrong, as the port gives it: a setting that keeps our server from starting is a failure of the store too."""
+    return error if isinstance(error, StoreError) else StoreError(str(error))

@@ -40,9 +40,8 @@ from agentraft_ray.protocol.records import (
     verdict_in,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.result import RunResult, RunStatusName
+from agentraft_ray.result import RunResult, RunStatusName, last_error, standing_of
 from agentraft_ray.runtime.commands import is_undecided
-from agentraft_ray.runtime.results import last_error, standing_of
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost
 

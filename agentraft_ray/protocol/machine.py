@@ -11,7 +11,7 @@ While an append is in flight, keep feeding and take nothing.
 
 from __future__ import annotations
 
-from agentraft_ray.protocol import dispatch, transitions
+from agentraft_ray.protocol import transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
@@ -198,7 +198,7 @@ class RunMachine(Run):
             return
         for step in sorted(state.ready.difference(attempts)):
             while step in state.ready and step not in attempts and state.finished is None:  # an attempt may be over at once
-                dispatch.open_attempt(self, step)
+                transitions.open_attempt(self, step)
 
     def _tick(self) -> None:
         if transitions.is_over_time(self):

@@ -1,46 +1,909 @@
-"""The transitions of an attempt: which event, in which phase, leads to which rule. Also what time and people's commands lead to."""
+"""The rules of the protocol, in the order of a step: dispatch, the worker's answer, the verdict, the commit or the retry.
+
+`TRANSITIONS`, after them, says which event in which phase leads to which rule. Time-outs and people's commands come last.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.protocol import budget, dispatch, verification
-from agentraft_ray.protocol.attempt import Attempt, Phase
+import msgspec
+
+from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
+from agentraft_ray.identity import digest
+from agentraft_ray.outages import Outage
+from agentraft_ray.protocol import budget, outage, speculation
+from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, Speculation, leader
 from agentraft_ray.protocol.messages import (
+    AcquirePermit,
+    CallStands,
     CommandReceived,
+    InnerCall,
     PermitDenied,
     PermitGranted,
+    RunStep,
     SpeculationReturned,
     StepAsked,
     StepCalled,
     StepJudged,
     StepRaised,
     StepReturned,
+    Verdict,
     VerdictReturned,
+    Verify,
     WorkerLost,
 )
-from agentraft_ray.protocol.records import CommandTaken, ErrorInfo
+from agentraft_ray.protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    CallRecorded,
+    CallsForgotten,
+    Certificate,
+    CommandTaken,
+    ErrorInfo,
+    OutputProposed,
+    Payload,
+    Remarks,
+    RolledBack,
+    StepCommitted,
+    SuspectCleared,
+    Wait,
+    verdict_in,
+)
 from agentraft_ray.protocol.run import Run
-from agentraft_ray.taxonomy import FailureCause, VerificationResult
+from agentraft_ray.protocol.state import StepHistory
+from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, Cost, FailureCause, VerdictKind, VerificationResult, VerifierFault
 
-__all__ = ["TRANSITIONS", "is_over_time", "take_command", "time_out"]
+__all__ = ["HUMAN", "TRANSITIONS", "is_over_time", "open_attempt", "take_command", "time_out"]
+
+
+_LAST_ERROR_CHARS_MAX = 2_000
+_QUESTION_CHARS_MAX = 500
+
+
+# --- before a worker has it ------------------------------------------------------------------------------------------------------
+
+
+def open_attempt(run: Run, step: int) -> None:
+    """Open the next attempt of a ready step, in the phase that the state calls for."""
+    state = run.state
+    history = state.history(step)
+    spec = run.plan.step(step)
+    attempt = Attempt(step, spec, history.lineage, history.attempt, history.hint)
+    if state.booked:
+        attempt.cost = attempt.booked = state.booked.get(step, FREE)
+    run.attempts[step] = attempt
+    proposal = state.proposed.get(step)
+    if step in state.accusations:
+        recheck(run, attempt)
+    elif step in state.histories and state.exhausted(step):
+        _fail_exhausted(run, step)
+    elif proposal is not None:
+        resume(run, attempt, proposal)
+    elif spec.approve_before and (step, history.lineage) not in state.approved_to_run:
+        attempt.phase = Phase.GATE
+        attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
+    elif state.questions.get(step):
+        _await_answers(run, attempt)
+    elif step not in state.histories or not _backs_off(run, attempt, history):
+        ask_permit(run, attempt)
+
+
+def _fail_exhausted(run: Run, step: int) -> None:
+    history, name = run.state.history(step), run.plan.name(step)
+    last = ": ".join(filter(None, [history.error_type, history.message]))[:_LAST_ERROR_CHARS_MAX]
+    attempts = "its only attempt" if history.made == 1 else f"{history.made} attempts, the last"
+    message = f"step {name!r} failed {attempts} with {last}"
+    run.fail(step, "MaxRetriesExceeded", message, attempts=history.made, error_type=history.error_type or None)
+
+
+def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
+    """Whether a retry has to wait first."""
+    tries = history.rejections + history.errors
+    if not tries:
+        return False
+    if history.outage is not None and outage.spread_retry(run, attempt, history, history.outage):
+        return True
+    delay = min(run.policies.max_delay_s, run.policies.base_delay_s * 2.0 ** min(tries - 1, 62))
+    failed_at = min(history.failed_at, run.now)  # by the clock of an earlier owner, perhaps
+    due = failed_at + delay * (0.5 + 0.5 * run.jitter(attempt)) if delay else 0.0
+    if due <= run.now:
+        return False
+    attempt.phase, attempt.due = Phase.BACKOFF, due
+    return True
+
+
+def ask_permit(run: Run, attempt: Attempt) -> None:
+    """Ask the breaker of the step, if there is one; then dispatch."""
+    if not run.policies.breaker:
+        if run.policies.speculate_max:
+            speculation.extend(run, attempt)
+        _dispatch(run, attempt)
+        return
+    attempt.phase = PERMIT
+    name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
+    run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name))
+
+
+def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
+    run.close_call(attempt, event.call.number)
+    if attempt.speculation:  # their permits are asked for one after the other
+        attempt.speculation[-1].permit = event.permit
+    else:
+        attempt.permit, attempt.is_probe = event.permit, event.is_probe
+    if not run.policies.speculate_max or not speculation.extend(run, attempt):
+        _dispatch(run, attempt)
+
+
+def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
+    run.close_call(attempt, event.call.number)
+    if attempt.speculation:  # the attempt has its own permit; only the last speculative step has none
+        attempt.speculation.pop()
+        _dispatch(run, attempt)
+        return
+    if run.policies.on_open == "fail":
+        name = run.plan.name(attempt.step)
+        message = f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
+        retry_after_s = max(0.0, event.retry_at - run.now)
+        run.fail(attempt.step, "CircuitBreakerOpen", message, scope=event.scope, retry_after_s=retry_after_s)
+        return
+    run.release_probe(attempt, "released")
+    attempt.phase, attempt.due = Phase.BREAKER, event.retry_at
+    attempt.waits_for = Wait("breaker", event.scope)
+
+
+def try_service(run: Run, attempt: Attempt) -> None:
+    """The pause of an unavailable service is over: ask whether this run may try it, or another one does."""
+    assert attempt.outage is not None
+    if not run.policies.breaker:
+        ask_permit(run, attempt)
+        return
+    attempt.phase = Phase.PROBE
+    name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
+    run.command(AcquirePermit(run.open_call(attempt), outage.scope(run, attempt.step, attempt.outage), name))
+
+
+def probe_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
+    run.close_call(attempt, event.call.number)
+    attempt.probe = event.permit
+    ask_permit(run, attempt)
+
+
+def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
+    run.close_call(attempt, event.call.number)
+    if event.is_tried:  # which may take as long as the step does
+        attempt.phase, attempt.due = Phase.AWAY, event.retry_at
+    else:
+        outage.wait_until(run, attempt, event.retry_at)
+
+
+# --- to a worker -----------------------------------------------------------------------------------------------------------------
+
+
+def _dispatch(run: Run, attempt: Attempt) -> None:
+    """Send the attempt to a worker: one call, or as many samples as the vote still needs."""
+    if run.listening:
+        run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
+    attempt.outage = None
+    if attempt.speculation:
+        _send_with_speculation(run, attempt)
+    elif attempt.spec.ahead_by:
+        _begin_vote(run, attempt)
+    else:
+        _send(run, attempt, 0)
+
+
+def _begin_vote(run: Run, attempt: Attempt) -> None:
+    if attempt.votes is not None and attempt.away_since:  # samples from before the outage still count
+        _count_votes(run, attempt)
+        return
+    attempt.votes, attempt.samples = {}, 0
+    _draw(run, attempt, attempt.spec.ahead_by)
+
+
+def _draw(run: Run, attempt: Attempt, count: int) -> None:
+    """Send `count` more samples, unless the budget ends the run before."""
+    for _ in range(count):
+        if attempt.step in run.attempts:
+            _send(run, attempt, attempt.samples)
+            attempt.samples += 1
+
+
+def _send(run: Run, attempt: Attempt, sample: int) -> None:
+    short = None if run.policies.budget is None else budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    if short is not None:
+        budget.fail(run, attempt.step, *short)
+        return
+    timeout_s = attempt.spec.timeout_s
+    attempt.due = None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
+    has_lost_two = bool(attempt.losses) and attempt.losses.get(sample, 0) > 1
+    _run_step(run, attempt, sample, fresh_worker=has_lost_two)
+
+
+def _send_with_speculation(run: Run, attempt: Attempt) -> None:
+    """Send the attempt together with its speculative steps, as far as the budget allows. The worker draws all samples."""
+    spec = attempt.spec
+    short = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, 0, spec.ahead_by or 1)
+    if short is not None:
+        budget.fail(run, attempt.step, *short)
+        return
+    speculation.reserve(run, attempt)
+    if spec.ahead_by:
+        attempt.votes, attempt.samples = {}, 1
+    attempt.due = None
+    if spec.timeout_s is not None and not run.policies.host_times_steps:
+        attempt.due = run.now + spec.timeout_s + sum(run.plan.step(one.step).timeout_s or 0.0 for one in attempt.speculation)
+    _run_step(run, attempt, 0, ahead=len(attempt.speculation))
+
+
+def _run_step(run: Run, attempt: Attempt, sample: int, *, fresh_worker: bool = False, ahead: int | None = None) -> None:
+    attempt.phase = RUNNING
+    calls = run.state.calls
+    run.command(
+        RunStep(
+            run.open_call(attempt, sample),
+            attempt.step,
+            attempt.lineage,
+            attempt.number,
+            sample,
+            attempt.hint,
+            attempt.spec.timeout_s,
+            fresh_worker,
+            ahead,
+            run.state.keys_of,
+            tuple(calls[attempt.step].items()) if attempt.step in calls else (),
+        )
+    )
+
+
+# --- while a worker has it -------------------------------------------------------------------------------------------------------
+
+
+def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
+    """The running step has called something. It gets the result, or continues, when that is in the log."""
+    answer, cost, short = CallStands(event.number), event.cost, budget.used_up(run, attempt)
+    for made in event.made:
+        if short is not None and made.stage == "began":  # what has happened is recorded all the same
+            break
+        if made.kind == "question":
+            known = run.state.answers.get(made.id)
+            if known is not None or made.id in run.state.questions.get(attempt.step, ()):
+                answer = CallStands(event.number, answer=known)
+                continue
+        elif made.kind in ("effect", "run"):
+            effect = run.state.effects.get(made.id)
+            if effect is not None and (effect.is_over or made.stage == "began"):
+                other = run.attempts.get(effect.step)
+                is_busy = other not in (None, attempt) and other.phase is RUNNING and other.number == effect.attempt
+                answer = CallStands(event.number, effect.position, effect.is_over, is_busy and not effect.is_over)
+                continue
+        elif made.id in run.state.calls.get(attempt.step, ()):  # the message came twice
+            cost = FREE
+            continue
+        _record_call(run, attempt, made, cost)
+        attempt.cost, attempt.booked, cost = attempt.cost + cost, attempt.booked + cost, FREE
+    attempt.cost = attempt.cost + cost
+    if short is not None:
+        budget.fail(run, attempt.step, *short)
+        return
+    if made.kind == "run" and made.stage == "began":
+        answer = msgspec.structs.replace(answer, budget=budget.share(run, attempt), used=run.state.children.get(made.name, FREE))
+    run.command(answer)
+
+
+def _record_call(run: Run, attempt: Attempt, made: InnerCall, cost: Cost) -> None:
+    output = None if made.data is None else run.stored(run.state.payload_of(made.data))
+    run.persist(
+        CallRecorded(
+            attempt.step,
+            attempt.lineage,
+            attempt.number,
+            made.id,
+            made.kind,
+            made.stage,
+            made.name,
+            made.arguments,
+            output,
+            made.error,
+            made.verifier,
+            made.seconds,
+            cost,
+            run.now,
+            made.question,
+            made.used,
+        )
+    )
+
+
+def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
+    """The step has been stopped until people have answered. That is neither a failure nor a separate attempt."""
+    sample = run.close_call(attempt, event.call.number)
+    run.late = run.late + event.cost
+    if run.policies.budget is not None:
+        run.book_late(unmade=((attempt.step, attempt.number, sample),))
+    run.release(attempt, "released")
+    if attempt.probe is not None:
+        run.release_probe(attempt, "released")
+    questions = run.state.questions.get(attempt.step)
+    if not questions:  # they have been answered meanwhile
+        ask_permit(run, attempt)
+    elif run.policies.undecided == "fail":
+        first = next(iter(questions.values())).text
+        why = f"step {run.plan.name(attempt.step)!r} asks {first!r}; no one is asked, because of undecided='fail'"
+        run.fail(attempt.step, "OutputUndecided", why, verifier="")
+    else:
+        _await_answers(run, attempt)
+
+
+def _await_answers(run: Run, attempt: Attempt) -> None:
+    questions = list(run.state.questions[attempt.step].values())
+    attempt.phase = Phase.ANSWER
+    attempt.due = min((one.until for one in questions if one.until), default=None)
+    text = "; ".join(one.text for one in questions)
+    attempt.waits_for = Wait("answer", f"{run.plan.name(attempt.step)}: {text}"[:_QUESTION_CHARS_MAX])
+
+
+def answered(run: Run, attempt: Attempt) -> None:
+    """People have answered a question of the step, or time has. With the last answer it starts again."""
+    if attempt.phase is Phase.ANSWER:
+        if run.state.questions.get(attempt.step):
+            _await_answers(run, attempt)
+        else:
+            run.close(attempt, "released")
+
+
+def _forget_calls(run: Run, attempt: Attempt, cause: FailureCause, given: bytes) -> None:
+    """An error of the step takes back the last result that it was given, a second one all of them: a bad answer must not come back for
+    ever. Samples that do not agree are drawn again."""
+    calls = run.state.calls.get(attempt.step)
+    if not calls:
+        return
+    if run.state.history(attempt.step).errors or cause is FailureCause.NO_MAJORITY:
+        run.persist(CallsForgotten(attempt.step, (), run.now))
+    elif given in calls:
+        run.persist(CallsForgotten(attempt.step, (given,), run.now))
+
+
+# --- back from a worker ----------------------------------------------------------------------------------------------------------
+
+
+def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> None:
+    run.close_call(attempt, event.call.number)
+    attempt.cost = attempt.cost + event.cost
+    if attempt.speculation:
+        speculation.ran_alone(run, attempt)
+    if attempt.away_since or attempt.outage is not None:
+        outage.ended(run, attempt)
+    if attempt.votes is None:
+        attempt.payload = run.state.payload_of(event.data)
+        judge(run, attempt, event.result if type(event) is StepJudged else None)
+        return
+    attempt.votes.setdefault(digest(event.data), []).append(event.data)
+    _count_votes(run, attempt)
+
+
+def speculation_returned(run: Run, attempt: Attempt, event: SpeculationReturned) -> None:
+    """The step returned, and so did some of the speculative steps after it."""
+    run.close_call(attempt, event.call.number)
+    run.late = run.late + event.spent
+    first = event.steps[0]
+    attempt.cost = attempt.cost + first.cost
+    if attempt.away_since or attempt.outage is not None:
+        outage.ended(run, attempt)
+    speculation.take_outputs(run, attempt, event)
+    if attempt.votes is None:
+        attempt.payload = run.state.payload_of(first.answers[0][0])
+        judge(run, attempt)
+        return
+    attempt.samples = first.drawn
+    attempt.votes = {digest(answer): [answer] * times for answer, times in first.answers}
+    _count_votes(run, attempt)
+
+
+def _count_votes(run: Run, attempt: Attempt) -> None:
+    """First-to-ahead-by-k: take the winner, or request as many samples as it still lacks."""
+    spec = attempt.spec
+    votes = attempt.votes or {}
+    winner, lead = leader({answer: len(samples) for answer, samples in votes.items()})
+    if winner is not None and lead >= spec.ahead_by:
+        run.abandon_calls(attempt)
+        output = votes[winner][0]
+        attempt.payload = Payload(winner, len(output), output)
+        judge(run, attempt)
+        return
+    run.discard_speculation(attempt)
+    if attempt.calls:
+        return
+    if attempt.outage is not None:
+        outage.wait(run, attempt)
+        return
+    wanted = min(spec.ahead_by - lead, spec.samples_max + attempt.unmade - attempt.samples)
+    if wanted > 0:
+        _draw(run, attempt, wanted)
+        return
+    why, traceback = attempt.spoilt
+    message = f"{attempt.samples} samples, no output was {spec.ahead_by} ahead" + (f"; the last one to fail: {why}" if why else "")
+    fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
+
+
+def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
+    sample = run.close_call(attempt, event.call.number)
+    if event.outage is not None and event.outage.is_harmless:
+        _found_away(run, attempt, sample, event)
+        return
+    attempt.cost = attempt.cost + event.cost
+    speculation.ran_alone(run, attempt)
+    if attempt.votes is not None and not event.final:
+        if event.cause is FailureCause.TIMED_OUT and run.policies.budget is not None:
+            run.book_late(given_up=((attempt.step, attempt.number, sample),))
+        if event.outage is not None:
+            outage.note(run, attempt, event)
+        attempt.spoilt = (event.message, event.traceback)
+        _count_votes(run, attempt)  # a malformed sample is discarded, never repaired
+        return
+    if event.outage is not None:
+        outage.shut(run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s))
+    fail_attempt(run, attempt, event.cause, event.message, event.final, event.traceback, event.outage, event.given)
+
+
+def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
+    """A call of the step found a service unavailable, and may be repeated. It counts neither as a retry nor against the budget."""
+    run.late = run.late + event.cost
+    if run.policies.budget is not None:
+        # A worker that speculates draws all samples itself, in one call, and has not reached the steps that follow.
+        count = attempt.spec.ahead_by if attempt.votes is not None and attempt.samples == 1 else 1
+        unmade = [(attempt.step, attempt.number, one) for one in range(sample, sample + count)]
+        for one in attempt.speculation:
+            unmade += [(one.step, 0, drawn) for drawn in range(run.plan.step(one.step).ahead_by or 1) if one.is_sent]
+        run.book_late(unmade=tuple(unmade))
+    speculation.ran_alone(run, attempt)
+    attempt.unmade += 1
+    outage.note(run, attempt, event)
+    if attempt.votes is None:
+        outage.wait(run, attempt)
+    else:
+        _count_votes(run, attempt)  # the other samples may be enough
+
+
+def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
+    sample = run.close_call(attempt, event.call.number)
+    losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
+    if losses > run.policies.worker_losses_max:
+        message = f"{losses} workers were lost while they ran it"
+        fail_attempt(run, attempt, FailureCause.WORKER_LOST, message, False)
+        return
+    if attempt.speculation:  # any of these steps may have broken the worker
+        attempt.losses = dict.fromkeys(range(attempt.spec.samples_max or 1), losses)
+        run.discard_speculation(attempt)
+        if attempt.spec.ahead_by:
+            _begin_vote(run, attempt)
+            return
+    _send(run, attempt, sample)
+
+
+def fail_attempt(
+    run: Run,
+    attempt: Attempt,
+    cause: FailureCause,
+    message: str,
+    final: bool,
+    traceback: str = "",
+    away: Outage | None = None,
+    given: bytes = b"",
+) -> None:
+    """End an attempt that has no output. The step is tried again while it has retries."""
+    if attempt.votes is not None and attempt.calls and run.policies.budget is not None:  # the cost of samples that still run is unknown
+        run.book_late(given_up=tuple((attempt.step, attempt.number, sample) for sample in attempt.calls.values()))
+    run.close(attempt, "error")
+    if run.state.calls and away is None:
+        _forget_calls(run, attempt, cause, given)
+    step, lineage, number = attempt.step, attempt.lineage, attempt.number
+    run.persist(AttemptFailed(step, lineage, number, cause.value, message, final, attempt.cost, run.now, traceback, away))
+
+
+# --- from an output to a commit, a rejection, or a person who decides -------------------------------------------------------------
+
+
+_MEMORY = "memory"  # the verifier of what is rejected unseen
+_DETAIL_CHARS_MAX = 500
+_PASS = VerdictKind.PASS  # in 3.11 a look-up in an Enum's class is slow
+# Runs that wait for the same verifier do not all come back in one moment.
+_SPREAD_SHARE = 0.1
+_SPREAD_S_MAX = 10.0
+
+HUMAN = "human:"
+"""Prefix of the verifier's name where a person refused an output."""
+
+
+def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -> None:
+    """Ask for a verdict, unless one is `given`. About an output that was rejected before, ask another mechanism than the one that did."""
+    assert attempt.payload is not None
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest) if run.state.histories else ()
+    if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
+        _settle_repeat(run, attempt)
+        return
+    attempt.opinion = before[0].certificate.verifier if before else ""
+    if run.listening:
+        run.announce("step_verifying", attempt.step, attempt.number)
+    if given is not None and not before:
+        _take_verdict(run, attempt, given)
+        return
+    timeout_s = run.policies.verifier_timeout_s
+    attempt.phase, attempt.due = JUDGING, run.now + timeout_s
+    run.command(
+        Verify(
+            run.open_call(attempt),
+            attempt.step,
+            attempt.number,
+            attempt.payload,
+            -1,
+            attempt.opinion,
+            timeout_s,
+            None if run.policies.budget is None else budget.allowance(run, attempt),
+            speculation.outputs(attempt) if attempt.speculation and not attempt.opinion else (),
+        )
+    )
+
+
+def judge_again(run: Run, attempt: Attempt) -> None:
+    """Judge an output that no verifier could judge before, if the budget has something left for that."""
+    short = budget.exceeded(run, starts=0)
+    if short is not None:
+        budget.fail(run, attempt.step, *short)
+    else:
+        judge(run, attempt)
+
+
+def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
+    """Continue with an output that waited in the log: for a verdict, or for a person."""
+    attempt.payload, attempt.certificate = proposal.output, proposal.certificate
+    attempt.cost = attempt.booked = proposal.cost
+    if proposal.certificate is None:
+        judge_again(run, attempt)
+    else:
+        _await_approval(run, attempt)
+
+
+def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+    """Process a verdict, and then those about speculative outputs after it, in order, for as long as each step commits."""
+    run.close_call(attempt, event.call.number)
+    result, seconds = event.result, event.seconds
+    if attempt.speculation:
+        speculation.note_verdicts(attempt, event)
+    while attempt.speculation:
+        following = attempt.speculation[0].step
+        _take_verdict(run, attempt, result, seconds)
+        promoted = run.attempts.get(following)
+        if promoted is None or promoted.verdict is None:
+            return
+        attempt, result, seconds, promoted.verdict = promoted, promoted.verdict.result, promoted.verdict.seconds, None
+    _take_verdict(run, attempt, result, seconds)
+
+
+def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None, seconds: float = 0.0) -> None:
+    if result is None:  # no other mechanism for the repeated output
+        _settle_repeat(run, attempt)
+        return
+    if seconds or result.cost is not FREE:
+        attempt.cost = attempt.cost + Verdict(result, seconds).cost
+    match result.kind:
+        case kind if kind is _PASS:
+            certificate = _certify_attempt(run, attempt, result)
+            if attempt.spec.asks_a_person(certificate.approval):
+                _propose(run, attempt, certificate)
+            else:
+                commit(run, attempt, certificate)
+        case VerdictKind.REJECT if attempt.opinion:
+            _settle_repeat(run, attempt, result)
+        case VerdictKind.REJECT:
+            reject(run, attempt, result)
+        case VerdictKind.ABSTAIN:
+            _propose(run, attempt, _certify_attempt(run, attempt, result))
+        case _ if result.short_of and attempt.speculation:  # which has used a part of the budget, and can wait
+            run.discard_speculation(attempt)
+            judge_again(run, attempt)
+        case _ if _is_unaffordable(run, attempt, result):
+            pass
+        case _:
+            verifier_failed(run, attempt, result.reasoning, result.failure)
+
+
+def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
+    """Whether the verdict would have cost more than the budget leaves. That ends the run."""
+    limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
+    if limit is None:
+        return False
+    budget.fail(run, attempt.step, result.short_of, limit)
+    return True
+
+
+def _certify(run: Run, step: int, output: bytes, result: VerificationResult, *, remarks: bool = True) -> Certificate:
+    """Bind a verdict to exactly what it is about: this output of the step's open (or committed) attempt.
+
+    `remarks` = its reasons are in the certificate; the record of a rejection has its own field for them.
+    """
+    state = run.state
+    history = state.history(step)
+    parents, inputs, goal, policy = state.made_from(step)
+    assert result.kind is not None
+    return Certificate(
+        state.run_id,
+        step,
+        history.lineage,
+        history.attempt,
+        inputs,
+        parents,
+        output,
+        goal,
+        policy,
+        result.verifier,
+        result.prompt,
+        result.calibration,
+        result.kind._value_,  # what `value` looks up slowly
+        result.error_type._value_,
+        result.confidence,
+        result.cached,
+        None if result.cost is FREE or result.cost == FREE else result.cost,
+        result.approval,
+        Remarks(result.hint or "", result.reasoning, result.evidence)
+        if remarks and (result.reasoning or result.hint or result.evidence)
+        else None,
+    )
+
+
+def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, *, remarks: bool = True) -> Certificate:
+    assert attempt.payload is not None
+    return _certify(run, attempt.step, attempt.payload.digest, result, remarks=remarks)
+
+
+def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
+    assert attempt.payload is not None
+    speculative, attempt.speculation = attempt.speculation, []
+    run.close(attempt, "success")
+    run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
+    if speculative:
+        _promote(run, speculative)
+
+
+def _promote(run: Run, speculative: list[Speculation]) -> None:
+    """The output that the first of these steps was made from is committed now: what was speculation is an attempt."""
+    one = speculative.pop(0)
+    attempt = run.attempts[one.step] = Attempt(one.step, run.plan.step(one.step), 0, 0, None)
+    attempt.permit, attempt.payload, attempt.cost = one.permit, one.payload, one.cost
+    attempt.verdict, attempt.speculation, attempt.phase = one.verdict, speculative, JUDGING
+    run.announce("step_start", one.step, 0)
+    if one.verdict is None:
+        judge(run, attempt)
+    else:
+        run.announce("step_verifying", one.step, 0)
+
+
+def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
+    assert attempt.payload is not None
+    certificate = _certify_attempt(run, attempt, result, remarks=False)
+    if run.policies.keep_rejected:
+        run.keep(attempt.payload)
+    blamed = _blamed(run, result)
+    is_free = _is_free(run, attempt)
+    run.close(attempt, "failure")
+    run.persist(
+        AttemptRejected(
+            certificate,
+            result.hint or "",
+            result.reasoning,
+            tuple(result.evidence),
+            blamed,
+            attempt.cost,
+            run.now,
+            result.is_fact,
+            is_free,
+        )
+    )
+
+
+def _is_free(run: Run, attempt: Attempt) -> bool:
+    """Whether its rejection costs no retry: it has tried for all whether an open breaker may close. But there is a limit."""
+    free_since = run.state.history(attempt.step).free_since or run.now
+    return attempt.is_probe and run.now - free_since <= run.policies.outage_s
+
+
+def _blamed(run: Run, result: VerificationResult) -> int:
+    """The step that a verdict blames, -1 for none."""
+    blamed = run.plan.index_of(result.blame) if result.blame is not None else None
+    return -1 if blamed is None else blamed
+
+
+def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
+    """The step insists on an output that was rejected, and more retries cannot help: a person decides. Only a rejection that is a fact is
+    final, and an earlier step that it blames is judged again first.
+
+    `opinion` = the rejection by another mechanism than the first one, None if there is no other.
+    """
+    assert attempt.payload is not None
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest)
+    verdict = opinion or _repeated([one for one in before if one.certificate.verifier != _MEMORY][-1])
+    is_fact = verdict.is_fact or any(one.is_fact for one in before)
+    rejection = opinion or _from_memory(verdict, is_fact)
+    if is_fact:
+        reject(run, attempt, rejection)
+        return
+    suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), insists=True)
+    if suspect is not None:
+        reject(run, attempt, replace(rejection, blame=run.plan.name(suspect)))
+    else:
+        _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+
+
+def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
+    """The verdict in the log, for the same output again."""
+    before, remarks = record.certificate, verdict_in(record).remarks or Remarks()
+    return VerificationResult.fail(
+        ErrorType(before.error_type),
+        confidence=before.confidence,
+        hint=remarks.hint,
+        reasoning=remarks.reasoning,
+        verifier=before.verifier,
+        evidence=remarks.evidence,
+        prompt=before.prompt,
+        calibration=before.calibration,
+        cached=True,
+        is_fact=record.is_fact,
+    )
+
+
+def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResult:
+    """The rejection of an output that was rejected before, with what was said about it then: it still holds."""
+    before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
+    return VerificationResult.fail(
+        verdict.error_type,
+        hint=f"The same output was rejected before; return another one. {before}".rstrip(),
+        reasoning=f"this very output was rejected before: {verdict.reasoning}".removesuffix(": "),
+        verifier=_MEMORY,
+        evidence=verdict.evidence,
+        is_fact=is_fact,
+    )
+
+
+def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None) -> None:
+    """Never a pass, never billed to the agent: ask again a few times, then keep the output and wait for a verifier.
+
+    A verifier that names a time is asked again then, and not before; one that needs a person's help is not asked again at once.
+    """
+    attempt.faults += 1
+    if run.policies.budget is not None:
+        _keep_output(run, attempt)
+    named_s = None if failure is None else failure.retry_after_s
+    if named_s is None:
+        delay_s = run.policies.verifier_retry_delay_s * 2.0 ** (attempt.faults - 1)
+        is_worth_it = failure is None or failure.kind.advice in (Advice.AGAIN, Advice.WAIT)
+    else:
+        delay_s = named_s + run.jitter(attempt) * min(_SPREAD_SHARE * named_s, _SPREAD_S_MAX)
+        is_worth_it = named_s <= run.policies.verifier_hold_s
+    if is_worth_it and attempt.faults < run.policies.verifier_faults_max:
+        attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
+        return
+    run.release(attempt, "released")
+    run.discard_speculation(attempt)
+    attempt.parked = True
+    attempt.phase = Phase.BLOCKED
+    attempt.due = outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
+    attempt.waits_for = _wait_for_verifier(run, attempt, why, failure)
+    _keep_output(run, attempt)
+
+
+def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None) -> Wait:
+    """What a run waits for whose verifier has failed. While it waits for the same kind of fault, the text stays the same, whatever times
+    and counts the next faults have: else each would park the run again."""
+    name = run.plan.name(attempt.step)
+    if failure is None:
+        return Wait("verifier", f"{name}: {why}"[:_DETAIL_CHARS_MAX])
+    fault = f"{name}: {failure.source} {failure.kind.value}"[:_DETAIL_CHARS_MAX]
+    known = next((wait for wait in run.state.parked or () if wait.kind == "verifier" and wait.detail.startswith(fault)), None)
+    return known or Wait("verifier", (f"{fault}: {failure.message}" if failure.message else fault)[:_DETAIL_CHARS_MAX])
+
+
+def _keep_output(run: Run, attempt: Attempt) -> None:
+    """Put an output that waits for its verdict into the log, with all that it has cost so far."""
+    if attempt.payload is None or attempt.step in run.state.accusations:
+        return
+    cost, booked = attempt.cost, attempt.booked
+    # Time alone is booked with the verdict, or a run that asks again and again would fill its log; but a budget may count it.
+    is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (run.policies.budget is not None and cost != booked)
+    if attempt.step not in run.state.proposed or is_more:
+        run.persist(_proposal(run, attempt, None))
+
+
+def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> OutputProposed:
+    assert attempt.payload is not None
+    inputs = run.state.inputs_digest(attempt.step)
+    output = run.stored(attempt.payload)
+    attempt.booked = attempt.cost
+    return OutputProposed(attempt.step, attempt.lineage, attempt.number, inputs, output, certificate, attempt.cost, run.now)
+
+
+def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
+    """A person decides: about a passing output that needs approval, or one about which verifiers cannot."""
+    run.release(attempt, "success" if certificate.passed else "released")  # that it was rejected has been counted
+    run.discard_speculation(attempt)
+    attempt.certificate = certificate
+    run.persist(_proposal(run, attempt, certificate))
+    if certificate.passed or run.policies.undecided == "ask":
+        _await_approval(run, attempt)
+    else:
+        name, verifier = run.plan.name(attempt.step), certificate.verifier
+        why = f"{_doubt(certificate)}; no one was asked, because of undecided='fail'. Approve the output, or retry the run"
+        run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
+
+
+def _await_approval(run: Run, attempt: Attempt) -> None:
+    assert attempt.certificate is not None
+    attempt.phase, attempt.due = Phase.APPROVAL, None
+    approval = attempt.certificate.approval
+    why = _doubt(attempt.certificate) if not attempt.certificate.passed else "" if approval == APPROVAL_NEEDED else approval
+    attempt.waits_for = Wait("approval", run.plan.name(attempt.step) + (f" ({why})" if why else ""))
+
+
+def _doubt(certificate: Certificate) -> str:
+    """That the verifier could not decide, or rejects what the step insists on, and what it said about that."""
+    remarks = certificate.remarks or Remarks()
+    if certificate.kind == "reject":  # its hint was for the step
+        what, said = f"{certificate.verifier} rejects it, the step insists on it", remarks.reasoning
+    else:
+        what, said = "the verifier abstained", "; ".join(filter(None, [remarks.reasoning, remarks.hint]))
+    return ": ".join(filter(None, [what, said]))[:_DETAIL_CHARS_MAX]
+
+
+def recheck(run: Run, attempt: Attempt) -> None:
+    """Blame is a suspicion: before anything is removed, the suspect's committed output is judged again."""
+    suspect, position = run.state.accusations[attempt.step]
+    timeout_s = run.policies.verifier_timeout_s
+    attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
+    number = run.state.history(suspect).attempt
+    run.command(Verify(run.open_call(attempt), suspect, number, None, position, "", timeout_s, budget.allowance(run, attempt)))
+
+
+def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+    run.close_call(attempt, event.call.number)
+    result = event.result
+    if result is None or result.kind is VerdictKind.FAULT:
+        run.late = run.late + event.cost
+        if result is None:
+            verifier_failed(run, attempt, "no verdict about the suspect")
+        elif not _is_unaffordable(run, attempt, result):
+            verifier_failed(run, attempt, result.reasoning, result.failure)
+        return
+    suspect, position = run.state.accusations[attempt.step]
+    certificate = _certify(run, suspect, run.state.output_digest(suspect), result)
+    run.close(attempt, "released")
+    if result.kind is not VerdictKind.REJECT:
+        run.persist(SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now))
+        return
+    removed = run.state.dependents(suspect)
+    removed_steps = {step for step, _ in removed}
+    for other in list(run.attempts.values()):
+        if any(ancestor in removed_steps for ancestor in run.plan.parents(other.step)):
+            run.abandon(other)
+    run.persist(RolledBack(suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now))
+
+
+# --- the table ----------------------------------------------------------------------------------------------------------------------
 
 TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
-    (Phase.PERMIT, PermitGranted): dispatch.permit_granted,
-    (Phase.PERMIT, PermitDenied): dispatch.permit_denied,
-    (Phase.PROBE, PermitGranted): dispatch.probe_granted,
-    (Phase.PROBE, PermitDenied): dispatch.probe_denied,
-    (Phase.RUNNING, StepReturned): dispatch.returned,
-    (Phase.RUNNING, StepJudged): dispatch.returned,
-    (Phase.RUNNING, SpeculationReturned): dispatch.speculation_returned,
-    (Phase.RUNNING, StepRaised): dispatch.raised,
-    (Phase.RUNNING, StepCalled): dispatch.called,
-    (Phase.RUNNING, StepAsked): dispatch.asked,
-    (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
-    (Phase.JUDGING, VerdictReturned): verification.judged,
-    (Phase.RECHECK, VerdictReturned): verification.rechecked,
+    (Phase.PERMIT, PermitGranted): permit_granted,
+    (Phase.PERMIT, PermitDenied): permit_denied,
+    (Phase.PROBE, PermitGranted): probe_granted,
+    (Phase.PROBE, PermitDenied): probe_denied,
+    (Phase.RUNNING, StepReturned): returned,
+    (Phase.RUNNING, StepJudged): returned,
+    (Phase.RUNNING, SpeculationReturned): speculation_returned,
+    (Phase.RUNNING, StepRaised): raised,
+    (Phase.RUNNING, StepCalled): called,
+    (Phase.RUNNING, StepAsked): asked,
+    (Phase.RUNNING, WorkerLost): worker_lost,
+    (Phase.JUDGING, VerdictReturned): judged,
+    (Phase.RECHECK, VerdictReturned): rechecked,
 }
 """An event that is not listed is a late reply and changes nothing. A lost verifier answers with a fault verdict."""
 
@@ -63,22 +926,22 @@ def time_out(run: Run, attempt: Attempt) -> None:
     attempt.due = None
     match attempt.phase:
         case Phase.BACKOFF | Phase.BREAKER:
-            dispatch.ask_permit(run, attempt)
+            ask_permit(run, attempt)
         case Phase.AWAY:
-            dispatch.try_service(run, attempt)
+            try_service(run, attempt)
         case Phase.ANSWER:
             _answer_for_people(run, attempt)
         case Phase.FAULTED | Phase.BLOCKED:
             if attempt.step in run.state.accusations:
-                verification.recheck(run, attempt)
+                recheck(run, attempt)
             else:
-                verification.judge_again(run, attempt)
+                judge_again(run, attempt)
         case Phase.RUNNING:
             message = f"it did not return within {attempt.spec.timeout_s} s"
-            dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
+            fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
         case Phase.JUDGING | Phase.RECHECK:
             run.abandon_calls(attempt)
-            verification.verifier_failed(run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s")
+            verifier_failed(run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s")
         case _:
             pass
 
@@ -113,7 +976,7 @@ def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) ->
     applied = question is not None and (not question.options or command.note in question.options)
     _take(run, command, applied)
     if applied and attempt is not None:
-        dispatch.answered(run, attempt)
+        answered(run, attempt)
 
 
 def _answer_for_people(run: Run, attempt: Attempt) -> None:
@@ -122,7 +985,7 @@ def _answer_for_people(run: Run, attempt: Attempt) -> None:
     for name, question in late:
         command = CommandReceived(f"late-{name.hex()}", "answer", attempt.step, attempt.lineage, name, "", question.default)
         _take(run, command, True)
-    dispatch.answered(run, attempt)
+    answered(run, attempt)
 
 
 def _take(run: Run, command: CommandReceived, applied: bool) -> None:
@@ -150,12 +1013,12 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
     _take(run, command, True)
     assert attempt.certificate is not None
     if command.kind == "approve":
-        verification.commit(run, attempt, attempt.certificate)
+        commit(run, attempt, attempt.certificate)
         return
     hint = command.note or "A person refused this output."
     why = f"{command.by or 'a person'} refused it{_because(command)}"
-    by = verification.HUMAN + command.by
-    verification.reject(run, attempt, VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True))
+    by = HUMAN + command.by
+    reject(run, attempt, VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True))
 
 
 def _because(command: CommandReceived) -> str:

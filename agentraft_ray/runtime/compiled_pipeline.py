@@ -11,13 +11,13 @@ from itertools import islice
 from typing import Protocol
 
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
-from agentraft_ray.checkpoint.output_types import OutputType, output_types
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, RetryPolicy, Undecided
 from agentraft_ray.pipeline import Criticality, Pipeline, Step
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import checked_verdict
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of

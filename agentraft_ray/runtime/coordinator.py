@@ -1,34 +1,417 @@
-"""The coordinator: runs pipelines in this process over a store, and reads and decides about runs."""
+"""The coordinator of one process: it admits, claims and drives runs over a store, and reads and decides about runs."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import threading
 import time
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
+from weakref import WeakValueDictionary
 
 from agentraft_ray.breaker import ScopeStatus
-from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, StoreError
-from agentraft_ray.events import Event
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, Command
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    FingerprintMismatch,
+    InvalidConfig,
+    LogRewound,
+    OwnershipLost,
+    RunNotFound,
+    RunWaiting,
+    StoreError,
+    StoreUnavailable,
+)
+from agentraft_ray.events import Event, event_of
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget
-from agentraft_ray.pipeline import Pipeline, Task, run_id_of
-from agentraft_ray.protocol.records import Wait, is_for_people, needs_operator
-from agentraft_ray.result import RunResult
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.protocol.machine import RunMachine
+from agentraft_ray.protocol.messages import Announce
+from agentraft_ray.protocol.records import Record, RunParked, TaskRecord, Wait, is_for_people, needs_operator
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import Commits, RunResult, error_result, result_of
 from agentraft_ray.runtime.child_runs import waits_for_run
-from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, is_undecided, push, reopen
+from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, end_unattended, is_undecided, push, reopen
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
-from agentraft_ray.runtime.engine import Environment, LocalRuns
-from agentraft_ray.runtime.event_loop import lasting_loop
+from agentraft_ray.runtime.executor import Environment, LocalEngine, LocalRun
 from agentraft_ray.runtime.forking import fork
-from agentraft_ray.runtime.observers import EventHook, EventSink, logged_events
-from agentraft_ray.runtime.results import error_result
-from agentraft_ray.runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
+from agentraft_ray.runtime.observers import EventHook, EventSink, announcements_of, logged_events, resumed
+from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
+from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
+from agentraft_ray.runtime.run_log import (
+    Acknowledged,
+    AcknowledgedLogs,
+    PendingAdmission,
+    append_entry,
+    changed_between,
+    run_id_of,
+    task_record,
+)
+from agentraft_ray.runtime.store_watcher import StoreWatcher
+from agentraft_ray.runtime.threads import lasting_loop
+from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
 
-__all__ = ["Coordinator", "RunHandle"]
+__all__ = ["Coordinator", "LocalRuns", "RunHandle"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class LocalRuns:
+    """Runs that callers in this process wait for. Each is driven once at a time."""
+
+    def __init__(self, environment: Environment, known: AcknowledgedLogs) -> None:
+        self.environment = environment
+        self.recovery = Recovery(environment.logs, environment.owner.id, known)
+        self.engine = LocalEngine(environment)
+        self.runs = self.engine.scheduler.runs
+        self.watcher = StoreWatcher(environment.store, environment.limits.inbox_poll_s, self.runs, self.engine.take)
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._under_way = 0
+        self._all_done = asyncio.Event()
+        self._is_closing = False
+
+    async def start(self, run_id: str, task: TaskRecord, started: float, sink: EventSink | None) -> RunResult:
+        """Admit a task, and `run` its run. Raises RunIdConflict and DurabilityUnverified too."""
+        try:
+            if run_id not in self._turns and self.recovery.known.get(run_id) is None:
+                return await self._run(run_id, started, sink, task)
+            await self.environment.logs.admit(run_id, task, self.environment.plan)  # a conflict does not wait for its turn
+            return await self._run(run_id, started, sink)
+        except DurabilityUnverified:
+            raise
+        except StoreError as error:
+            return self._failed(run_id, error, started)
+
+    async def run(self, run_id: str, started: float, sink: EventSink | None) -> RunResult:
+        """Continue a run until it has finished or waits. If another coordinator owns it, this waits until its lease expires, and then takes
+        the run over.
+
+        `started` = `time.perf_counter()` at the begin of the call. Store errors are results. Raises RunNotFound, RunExpired,
+        FingerprintMismatch.
+        """
+        try:
+            return await self._run(run_id, started, sink)
+        except StoreError as error:
+            return self._failed(run_id, error, started)
+
+    async def to_the_end(self, run_id: str, sink: EventSink | None, waits: tuple[Wait, ...] = (), length: int | None = None) -> RunResult:
+        """Resume a run whenever its wait may be over, until it has finished. One that was parked as rewound, or whose store fails while it
+        runs, is returned: a person has to check it. An outage while it waits is waited out.
+
+        `waits` = its known waits; then there is nothing to do before these are over or, with `length`, before its log has grown beyond
+        that, because it was resumed elsewhere.
+        """
+        resume_at: float | None = None
+        while True:
+            if waits:
+                await self.watcher.changed(run_id, self._asks_again_in_s(waits, resume_at), length)
+                length = None
+            started = time.perf_counter()
+            try:
+                result = await self._run(run_id, started, sink)
+            except StoreError as error:
+                if not waits or not isinstance(error, StoreUnavailable):
+                    return self._failed(run_id, error, started)
+                resume_at = None
+            else:
+                if not result.is_parked or _is_rewound(result):
+                    return result
+                waits, resume_at = result.waits, result.resume_at
+
+    async def look(self, run_id: str) -> bool:
+        """Process the inbox of a run now; whether the run is executed or waited for here. Raises StoreError."""
+        return await self.watcher.look(run_id)
+
+    async def end(self, run_id: str, sink: EventSink | None) -> None:
+        """Let a run without an owner process its inbox, a cancellation, without starting any of its work.
+
+        One that another coordinator works on finds it there by itself. Raises StoreError, RunNotFound.
+        """
+        environment = self.environment
+        turn = self._turns.setdefault(run_id, asyncio.Lock())
+        tell = None if sink is None else lambda state, announce: sink.put(event_of(run_id, state.plan, announce))
+        async with turn, environment.owner as owner:
+            poll_s, epoch = environment.limits.inbox_poll_s, self.recovery.known.epoch(run_id)
+            if await end_unattended(environment.logs, owner.id, run_id, poll_s=poll_s, epoch=epoch, tell=tell):
+                self.recovery.known.forget(run_id)
+            if sink is not None:
+                await sink.flush()
+
+    async def logged_result(self, run_id: str, started: float, sink: EventSink | None = None) -> RunResult:
+        """The state of a run in its log; `sink` gets the events that it has not had yet. Raises RunNotFound, RunExpired."""
+        environment = self.environment
+        commits = Commits(environment.limits.result_steps_max)
+        announced: list[Announce] = []
+        after = None if sink is None else sink.position
+
+        def note(state: RunState, record: Record) -> None:
+            commits.note(record)
+            if after is not None and state.index - 1 > after:
+                announced.extend(announcements_of(state, record))
+
+        state = await environment.logs.fold(run_id, note)
+        if sink is not None:
+            for announce in announced:
+                sink.put(event_of(run_id, state.plan, announce))
+        types, bytes_max = types_in_log(state, environment.output_types), environment.limits.cached_outputs_bytes_max
+        outputs = RunOutputs(state, types, environment.store, environment.cipher, bytes_max)
+        return await result_of(state, outputs, commits, started)
+
+    async def close(self) -> None:
+        """Drain every run in progress: its step is stopped, its log says that it waits for an owner, and its caller gets that as its
+        result. Returns when all have ended, or after twice `Limits.drain_s`."""
+        self._is_closing = True
+        self.engine.drain()
+        if self._under_way:
+            self._all_done.clear()
+            try:
+                async with asyncio.timeout(2 * self.environment.limits.drain_s):
+                    await self._all_done.wait()
+            except TimeoutError:
+                _log.warning("%d runs did not end when their coordinator was closed; their store is closed under them", self._under_way)
+        await self.environment.owner.release()
+        if self.environment.children is not None:
+            await self.environment.children.close()
+
+    # --- one epoch -----------------------------------------------------------------------------------------------------------
+
+    async def _run(self, run_id: str, started: float, sink: EventSink | None, task: TaskRecord | None = None) -> RunResult:
+        """`run`, but errors of the store are raised as long as the run is not driven. A `task` is admitted first."""
+        environment = self.environment
+        turn = self._turns.setdefault(run_id, asyncio.Lock())  # claims do not keep one owner from itself
+        is_ours = has_succeeded = False
+        self._under_way += 1
+        try:
+            async with turn:
+                await environment.owner.enter()
+                try:
+                    new = None if task is None else await self._admit(run_id, task)
+                    is_ours = (new is not None and new.created) or self.recovery.known.get(run_id) is not None
+                    result = await self._claim_and_drive(run_id, started, sink, new)
+                    has_succeeded = result.success
+                    return result
+                finally:
+                    await environment.owner.leave(keeps_lease=has_succeeded)
+        except RunNotFound:
+            if not is_ours:
+                raise
+            raise LogRewound(f"run {run_id}: its log is gone from the store; restore the store", run_id=run_id, found=0) from None
+        finally:
+            if sink is not None:
+                await sink.flush()
+            self._under_way -= 1
+            if not self._under_way:
+                self._all_done.set()
+
+    async def _admit(self, run_id: str, task: TaskRecord) -> PendingAdmission:
+        """Admit and claim a run in one write."""
+        environment, owner = self.environment, self.environment.owner
+        lapses = owner.lapses
+        try:
+            new = await environment.logs.admit(run_id, task, environment.plan, owner.id)
+        except asyncio.CancelledError:
+            with contextlib.suppress(AgentRaftError, TimeoutError):
+                async with asyncio.timeout(environment.limits.drain_s):
+                    await self._release_new(run_id, task)
+            raise
+        if owner.lapses != lapses:  # the lease had ended meanwhile: the run may have another owner by now
+            new.is_claimed = False
+        return new
+
+    async def _release_new(self, run_id: str, task: TaskRecord) -> None:
+        """Park a run whose admission was cancelled. It may be written all the same, under a lease that keeps all others from it."""
+        logs = self.environment.logs
+        await logs.admit(run_id, task, self.environment.plan)  # answered after the first one
+        state = await logs.fold(run_id)
+        if state.token.owner == self.environment.owner.id:
+            machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
+            machine.drain(time.time())
+            if (ready := machine.take_ready()) is not None:
+                await logs.store.append(append_entry(run_id, ready, logs.cipher))
+
+    async def _claim_and_drive(self, run_id: str, started: float, sink: EventSink | None, new: PendingAdmission | None) -> RunResult:
+        rewound = ""
+        waits = False
+        trace: RunTrace | None = None
+        while True:
+            admitted = None
+            if new is not None and new.is_claimed:
+                admitted, trace, new = new.state, new.trace, None
+                answer = Answer(AnswerKind.APPENDED, admitted.token, admitted.index, admitted.head)
+            else:
+                meta = await self.environment.logs.meta(run_id)
+                if meta.status == "finished":
+                    self.recovery.known.forget(run_id)
+                    return await self.logged_result(run_id, started, sink)
+                if not waits and self.recovery.known.get(run_id) is None:
+                    await self.refuse_changed(run_id)
+                rewound = rewound or self.recovery.lost(run_id, meta)
+                trace = trace or await self._traced(run_id)
+                answer = await self.recovery.claim(run_id, meta, trace)
+            if answer.kind is not AnswerKind.APPENDED:
+                if self._is_closing:
+                    return self._failed(run_id, RunWaiting(f"run {run_id}: another coordinator works on it", run_id=run_id), started)
+                if answer.kind is AnswerKind.LEASED and not waits:
+                    words = "run %s: coordinator %s owns it, or has just died; waiting until its lease expires"
+                    _log.warning(words, run_id, answer.token.owner, extra={"run_id": run_id})
+                    waits = True
+                await self._pause(run_id, answer)
+                continue
+            try:
+                its_trace, trace = trace, None
+                result = await self._drive(run_id, admitted, answer, started, sink, rewound, its_trace)
+            except OwnershipLost as lost:
+                rewound = str(lost) if lost.fields.get("rewound") else ""
+                continue
+            if not result.is_parked or _is_rewound(result) or self._is_closing or not await self._has_commands(run_id):
+                return result
+            rewound = ""
+
+    async def _drive(
+        self,
+        run_id: str,
+        admitted: RunState | None,
+        claimed: Answer,
+        started: float,
+        sink: EventSink | None,
+        rewound: str,
+        trace: RunTrace | None,
+    ) -> RunResult:
+        commits = Commits(self.environment.limits.result_steps_max)
+        commits.expect(self.environment.plan.size)
+        if admitted is not None:
+            state, commands = admitted, list[Command]()
+            if sink is not None:
+                sink.put(event_of(run_id, state.plan, Announce("run_start", -1, 0, 0, 0, at=state.admitted_at)))
+        else:
+            state, commands, lost = await self._restore(run_id, claimed, sink, commits)
+            rewound = rewound or lost
+        run = LocalRun(
+            self.environment.hosted,
+            state,
+            self.environment.store,
+            self.environment.cipher,
+            commits,
+            trace,
+            tell=None if sink is None else _teller(sink, run_id, state),
+            lapses=self.environment.owner.lapses,
+        )
+        try:
+            if rewound or self._is_closing:
+                await self.engine.park(run, rewound_record(rewound) if rewound else RunParked.on([Wait("drained")], time.time()))
+            else:
+                self.watcher.watch()
+                await self.engine.drive(run, commands)
+        except OwnershipLost:
+            raise
+        except StoreError as error:
+            return error_result(run_id, error, state.plan.size, started, commits)
+        finally:
+            if trace is not None:
+                trace.end()
+            log = run.acknowledged
+            if state.finished is not None and log.index == state.index:
+                self.recovery.known.forget(run_id)
+            elif not rewound or log.index > claimed.index:  # as long as it is not parked, a rewind must not be forgotten
+                self.recovery.remember(run)
+            await self.watcher.rest()
+        result = await result_of(state, run.outputs, commits, started)
+        result.resume_at = run.machine.wake_at if state.finished is None else None
+        return result
+
+    async def _restore(self, run_id: str, claimed: Answer, sink: EventSink | None, commits: Commits) -> Recovered:
+        """`Recovery.restore`, with its events sent to `sink` and its commits gathered for the result."""
+        announced: list[Announce] = []
+        first = _first_to_tell(sink, claimed)
+
+        def note(state: RunState, record: Record) -> None:
+            commits.note(record)
+            if sink is not None and state.index > first:
+                announced.extend(announcements_of(state, record))
+
+        recovered = await self.recovery.restore(run_id, claimed, note)
+        state = recovered.state
+        if sink is not None:
+            tell = _teller(sink, run_id, state)
+            if not sink.has_begun and first > 0:
+                tell(Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at))
+            for announce in announced:
+                tell(announce)
+        return recovered
+
+    # --- what they are made of -----------------------------------------------------------------------------------------------
+
+    def _asks_again_in_s(self, waits: tuple[Wait, ...], resume_at: float | None) -> float | None:
+        """When to continue without a change, in seconds from now: a verifier that could not answer is asked again, a question has a default
+        answer. None if only a change can help."""
+        if (is_for_people(waits) and resume_at is None) or not any(wait.kind in ("verifier", "answer") for wait in waits):
+            return None
+        return self.environment.limits.verifier_park_retry_s if resume_at is None else max(0.0, resume_at - time.time())
+
+    async def _has_commands(self, run_id: str) -> bool:
+        try:
+            return bool(await self.environment.store.inbox(run_id))
+        except StoreError:  # the run is parked: a change is found when the store is back
+            return False
+
+    async def refuse_changed(self, run_id: str, *, again: bool = False) -> None:
+        """Raise FingerprintMismatch where a run was admitted with another pipeline than this one, or has outputs that this one cannot read;
+        RunNotFound. One that has finished is answered from its log all the same, unless it is to be tried `again`."""
+        try:
+            await self._refuse_changed(run_id)
+        except FingerprintMismatch:
+            if again or (await self.environment.logs.meta(run_id)).status != "finished":
+                raise
+
+    async def _refuse_changed(self, run_id: str) -> None:
+        stored, plan = await self.environment.logs.admitted_plan(run_id), self.environment.plan
+        if stored.fingerprint != plan.fingerprint:
+            changed = changed_between(stored, plan)
+            raise FingerprintMismatch(
+                f"run {run_id!r} was admitted with another pipeline: {changed}; resume it with the first one, or fork it",
+                run_id=run_id,
+                changed=changed,
+            )
+        await refuse_unreadable(self.environment.logs, run_id, self.environment.compiled)
+
+    async def _traced(self, run_id: str) -> RunTrace | None:
+        """The spans of the epoch that begins now, in the trace that the run was admitted with."""
+        if tracing() is None:  # else the log need not be asked
+            return None
+        root = (await self.environment.logs.admitted(run_id)).trace
+        return traced(self.environment.plan, run_id, root)
+
+    async def _pause(self, run_id: str, refused: Answer) -> None:
+        """Another owner was first: read the state of the run again."""
+        if refused.kind is AnswerKind.FOREIGN:
+            raise self.environment.logs.refuse_foreign(run_id)
+        await asyncio.sleep(self.environment.limits.inbox_poll_s)
+
+    def _failed(self, run_id: str, error: AgentRaftError, started: float) -> RunResult:
+        return error_result(run_id, error, self.environment.plan.size, started)
+
+
+def _is_rewound(result: RunResult) -> bool:
+    return any(wait.kind == "rewound" for wait in result.waits)
+
+
+def _teller(sink: EventSink, run_id: str, state: RunState) -> Callable[[Announce], None]:
+    return lambda announce: sink.put(event_of(run_id, state.plan, announce))
+
+
+def _first_to_tell(sink: EventSink | None, claimed: Answer) -> int:
+    """The log position from which an epoch sends events: after the last one sent, else from its own claim. The epoch that claims a run
+    first also announces its admission."""
+    if sink is not None and sink.position >= 0:
+        return sink.position + 1
+    claim = claimed.index - 1
+    return 0 if claim == 1 else claim
 
 
 _DRAIN_S = 10.0  # time for an interrupted program to release its run

@@ -1,248 +1,123 @@
-"""How a scheduler runs steps and asks verifiers: the port, and the executor for one process."""
+"""The executor of one process, and the engine that joins it to a scheduler, a store and a timer.
+
+The port, `Executor`, is in `scheduler.py`; the executor of a cluster is `actors/remote_executor.py`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import partial
+import contextlib
+import contextvars
+import logging
+import threading
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any
 
-from agentraft_ray.errors import AgentRaftError, OwnershipLost
-from agentraft_ray.identity import digest
-from agentraft_ray.pipeline import Pipeline, StepContext, Task
-from agentraft_ray.protocol.attempt import leader
+from agentraft_ray.breaker import BreakerPolicy, BreakerState, CircuitBreaker, LocalPermit, Permit, ScopedBreakers, ScopeStatus
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import (
+    AgentRaftError,
+    CircuitBreakerOpen,
+    LogCorrupted,
+    LogRewound,
+    OwnershipLost,
+    StoreError,
+)
+from agentraft_ray.limits import Limits
+from agentraft_ray.outages import SCOPE
+from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.messages import (
+    AcquirePermit,
+    Announce,
     AnyEvent,
     Call,
     CallStands,
     InnerCall,
+    PermitDenied,
+    PermitGranted,
     RunStep,
-    SpeculationReturned,
     StepCalled,
     StepRaised,
-    StepReturned,
-    StepSamples,
     VerdictReturned,
     Verify,
 )
-from agentraft_ray.protocol.plan import BudgetSpec, Plan, StepSpec
-from agentraft_ray.protocol.records import CallRecorded, TaskRecord
-from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.active_run import LocalRun
+from agentraft_ray.protocol.plan import BudgetSpec, Plan
+from agentraft_ray.protocol.records import (
+    CallRecorded,
+    RunParked,
+)
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import Commits, RunResult
 from agentraft_ray.runtime.child_runs import ChildRuns
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.inner_calls import Recorder
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.judging import RunningVerdict, judge
 from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray.runtime.observers import Mirror
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.sanitize import described, traceback_of
-from agentraft_ray.runtime.steps import RunningStep, StepThreads
-from agentraft_ray.runtime.task_pool import Job, TaskPool
-from agentraft_ray.taxonomy import FREE, Cost, FailureCause, VerificationResult
+from agentraft_ray.runtime.scheduler import ActiveRun, AppendQueue, Scheduler
+from agentraft_ray.runtime.step_runner import Job, RunningStep, StepRunner, TaskPool, executions_of
+from agentraft_ray.runtime.threads import StepThreads
+from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
+from agentraft_ray.telemetry.tracing import RunTrace
 
-__all__ = ["Executor", "LocalExecutor", "SpeculativeSteps", "StepRunner", "executions_of"]
+__all__ = ["Environment", "LocalBreakers", "LocalExecutor", "LocalRun"]
 
 
-class SpeculativeSteps:
-    """A step with its speculative successors, and their bill. `call` is its id at the host; it is in the event."""
+class LocalRun(ActiveRun):
+    """A run that this process executes for a local caller.
 
-    timeout_s = None  # each of its steps has its own, checked here
-    is_async = False
+    `commits` is what its result is made of. It has `ended` when it has finished or waits for long, or with the `error` of one that
+    cannot continue. Its steps see the context variables of the caller. `lapses` = how often the lease had ended when the owner of the
+    run was last seen. `stopping` = the tasks of cancelled work, which may still clean up.
+    """
+
+    __slots__ = ("_caller", "_has_ended", "_waiter", "context", "error", "lapses", "stopping", "tell")
 
     def __init__(
         self,
-        call: Any,
-        asked: RunStep,
-        run_id: str,
-        task: TaskRecord,
-        outputs: CommittedOutputs,
-        near: dict[int, bytes],
-        compiled: CompiledPipeline,
+        hosted: HostedPipeline,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        commits: Commits,
+        trace: RunTrace | None = None,
+        *,
+        tell: Callable[[Announce], None] | None = None,
+        lapses: int = 0,
     ) -> None:
-        """`near` = the encoded outputs of the first step's parents, by step; the speculative steps add their own."""
-        self.call = call
-        self._asked = asked
-        self._run_id = run_id
-        self._task = task
-        self._outputs = outputs
-        self._near = near
-        self._compiled = compiled
-        self._running: set[RunningStep] = set()
-        self._spent = FREE
+        super().__init__(hosted, state, store, cipher, trace, listening=tell is not None)
+        self.commits = commits
+        self.tell = tell
+        self.lapses = lapses
+        self.context = contextvars.copy_context()
+        self._has_ended = False
+        self._waiter: asyncio.Future[None] | None = None  # an `asyncio.Event` would take a kilobyte of each live run
+        self.error: Exception | None = None
+        self.stopping: list[asyncio.Task[None]] = []
+        self._caller = asyncio.current_task()
 
-    async def run(self, threads: StepThreads, bytes_max: int) -> SpeculationReturned | StepRaised:
-        """Run until a step has no output, or as far as was asked. Only cancellation passes through."""
-        plan, made, basis, size = self._compiled.plan, list[StepSamples](), b"", 0
-        step: int | None = self._asked.step
-        spent = FREE
-        while step is not None:
-            outcome = await self._step(step, basis, threads, bytes_max, is_first=not made)
-            if isinstance(outcome, StepRaised):
-                if not made:
-                    return outcome
-                spent = outcome.cost
-                break
-            made.append(outcome)
-            answer, lead = leader(dict(outcome.answers))
-            size += sum(len(one) for one, _ in outcome.answers)
-            if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.ahead or 0):
-                break
-            if size > self._compiled.limits.ahead_bytes_max:
-                break
-            self._near[step], basis = answer, digest(answer)
-            step = plan.follower(step)
-        return SpeculationReturned(self.call, tuple(made), spent)
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether its caller was cancelled: then its steps are as well."""
+        return self._caller is not None and self._caller.cancelling() > 0
 
-    def left_s(self) -> None:
-        """It has no time-out itself."""
+    def end(self, error: Exception | None = None) -> None:
+        """It has ended here."""
+        if not self._has_ended:
+            self._has_ended, self.error = True, error
+            if self._waiter is not None and not self._waiter.done():
+                self._waiter.set_result(None)
 
-    def bill(self) -> Cost:
-        """What it has used so far."""
-        return sum((running.bill() for running in self._running), self._spent)
-
-    def raised(self, error: BaseException) -> StepRaised:
-        """The event for speculation that ended in `error`."""
-        return StepRaised(self.call, FailureCause.RAISED, described(error), self.bill(), traceback=traceback_of(error))
-
-    def called_off(self) -> StepRaised:
-        """The event for speculation that is no longer awaited: it only carries the bill."""
-        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
-
-    async def _step(self, step: int, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepSamples | StepRaised:
-        spec = self._compiled.plan.step(step)
-        before = self._spent
-        if spec.timeout_s is None:
-            return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
-        try:
-            async with asyncio.timeout(spec.timeout_s) as timer:
-                return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
-        except TimeoutError:
-            if not timer.expired():
-                raise
-            cost = self.bill().less(before)
-            self._running.clear()
-            self._spent = before + cost
-            return StepRaised(self.call, FailureCause.TIMED_OUT, f"it did not return within {spec.timeout_s} s", cost)
-
-    async def _vote(
-        self, step: int, spec: StepSpec, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool
-    ) -> StepSamples | StepRaised:
-        """One answer, or as many samples as it takes until one is ahead: under a budget no more than were reserved."""
-        answers: dict[bytes, int] = {}
-        drawn, cost, wanted = 0, FREE, spec.ahead_by or 1
-        away: StepRaised | None = None
-        is_metered = self._compiled.plan.policies.budget is not None
-        while wanted > 0:
-            samples = [self._sample(step, number, threads, bytes_max, is_first=is_first) for number in range(drawn, drawn + wanted)]
-            for event in await asyncio.gather(*samples) if wanted > 1 else [await samples[0]]:
-                cost = cost + event.cost
-                if isinstance(event, StepReturned):
-                    answers[event.data] = answers.get(event.data, 0) + 1
-                elif not spec.ahead_by or event.final:
-                    return StepRaised(self.call, event.cause, event.message, cost, event.final, event.traceback, event.outage)
-                elif event.outage is not None:
-                    away = event
-            if away is not None and not answers:
-                return StepRaised(self.call, away.cause, away.message, cost, traceback=away.traceback, outage=away.outage)
-            drawn += wanted
-            _, lead = leader(answers)
-            wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.samples_max - drawn)
-        return StepSamples(tuple(answers.items()), drawn, basis, cost)
-
-    async def _sample(self, step: int, sample: int, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepReturned | StepRaised:
-        asked, compiled = self._asked, self._compiled
-        context = StepContext(
-            task_copy(self._task),
-            AncestorOutputs(self._outputs, step, self._near),
-            asked.attempt if is_first else 0,
-            asked.hint if is_first else None,
-            self._run_id,
-            compiled.plan.name(step),
-            asked.lineage if is_first else 0,
-            sample,
-            keys_of=asked.keys_of,
-        )
-        running = RunningStep(self.call, compiled.pipeline.step_at(step).fn, context, None, pure=True)
-        self._running.add(running)
-        types = compiled.output_types
-        event = await running.run(threads, bytes_max, types[step % len(types)], None)
-        self._running.discard(running)
-        self._spent = self._spent + event.cost
-        return event
-
-
-def executions_of(plan: Plan, step: int, event: StepReturned | SpeculationReturned | StepRaised) -> list[tuple[int, float]]:
-    """The steps that were run for an event about `step`, each with the seconds that it took."""
-    if not isinstance(event, SpeculationReturned):
-        return [(step, event.cost.seconds)]
-    return [(one, made.cost.seconds) for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False)]
-
-
-class StepRunner:
-    """Runs steps on this event loop and in `threads`; outputs may have `bytes_max`."""
-
-    def __init__(self, threads: StepThreads, bytes_max: int) -> None:
-        self.threads = threads
-        self.bytes_max = bytes_max
-
-    def prepare(
-        self,
-        call: Any,
-        asked: RunStep,
-        compiled: CompiledPipeline,
-        run_id: str,
-        task: TaskRecord,
-        outputs: CommittedOutputs,
-        near: dict[int, bytes],
-        recorder: Callable[[], Recorder],
-    ) -> RunningStep | SpeculativeSteps:
-        """An attempt that is about to run. `call` is what its host knows it by; `near` = the encoded outputs of its parents, by step;
-        `recorder` makes the way to the owner of the run, for the inner calls of the step."""
-        if asked.ahead is not None:
-            return SpeculativeSteps(call, asked, run_id, task, outputs, near, compiled)
-        step = asked.step
-        context = StepContext(
-            task_copy(task),
-            AncestorOutputs(outputs, step, near),
-            asked.attempt,
-            asked.hint,
-            run_id,
-            compiled.plan.name(step),
-            asked.lineage,
-            asked.sample,
-            FREE,
-            asked.keys_of,
-        )
-        wanted = compiled.pipeline.step_at(step)
-        return RunningStep(call, wanted.fn, context, asked.timeout_s, wanted.pure, wanted.samples is not None, recorder, asked.recorded)
-
-    def run(
-        self, running: RunningStep | SpeculativeSteps, compiled: CompiledPipeline, step: int, ends: Callable[[RunningStep], None]
-    ) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
-        """Run it to its end. `ends` is called when it must be stopped, because it waits for people or a sync function has timed out; the
-        host checks the time-out of an async one."""
-        if isinstance(running, SpeculativeSteps):
-            return running.run(self.threads, self.bytes_max)
-        types = compiled.output_types
-        return running.run(self.threads, self.bytes_max, types[step % len(types)], ends, is_timed=not running.is_async)
-
-
-class Executor(Protocol):
-    """Carries out the calls of runs. Each is answered with the protocol's own event, through `Scheduler.answered`."""
-
-    def run_step(self, run: Any, command: RunStep) -> None:
-        """Run a step function."""
-
-    def verify(self, run: Any, command: Verify) -> None:
-        """Ask a verifier."""
-
-    def cancel(self, run: Any, number: int) -> AnyEvent | None:
-        """Stop the work on a call. The event that says what it has cost, where that is known at once."""
-
-    def spent(self, run: Any) -> Cost:
-        """What the open calls of a run have cost so far, where that is known at once."""
+    async def ended(self) -> None:
+        """Wait for `end`; for its caller alone."""
+        if not self._has_ended:
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
 
 
 class _Call(Job):
@@ -347,23 +222,23 @@ class LocalExecutor:
     # --- one call ------------------------------------------------------------------------------------------------------------
 
     def begin(self, call: _Call) -> Awaitable[AnyEvent]:
-        """See `task_pool.Host`."""
+        """See `JobHost`."""
         return self._step(call, call.command) if isinstance(call.command, RunStep) else self._verdict(call, call.command)
 
     def waits(self, call: _Call) -> None:
-        """See `task_pool.Host`."""
+        """See `JobHost`."""
         running = call.running
         if isinstance(running, RunningStep) and running.is_async and (left_s := running.left_s()) is not None:
             call.timer = asyncio.get_running_loop().call_later(left_s, self._ends, call, running)
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
-        """See `task_pool.Host`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
+        """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
         if call.is_settled:
             self.on_answer(call.run, done, call.command.step)
         return done
 
     def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
-        """See `task_pool.Host`."""
+        """See `JobHost`."""
         command, running = call.command, call.running
         if isinstance(error, AgentRaftError) or running is None or call.run.is_cancelled:
             return error
@@ -374,7 +249,7 @@ class LocalExecutor:
         return event
 
     def name(self, call: _Call) -> str:
-        """See `task_pool.Host`."""
+        """See `JobHost`."""
         step = call.run.hosted.plan.name(call.command.step)
         return f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} of run {call.run.run_id}"
 
@@ -435,3 +310,258 @@ class LocalExecutor:
         if meta.token != run.machine.token:
             raise OwnershipLost(f"run {run_id}: {meta.token.owner} took it over", run_id=run_id, owner=meta.token.owner)
         run.lapses = lapses
+
+
+_log = logging.getLogger("agentraft_ray")
+_TOGETHER_MAX = 32
+_SOON_S = 1.0  # while one attempt tries whether the trouble is over, the others ask again after this
+
+
+class LocalBreakers:
+    """The breakers of one process: the scoped ones, and the plain one where the user passed it."""
+
+    def __init__(self, policy: BreakerPolicy, plain: CircuitBreaker | None) -> None:
+        self._scoped = ScopedBreakers(policy)
+        self._plain = plain
+        self._turn = threading.Lock()  # event loops in several threads may share them
+
+    def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied:
+        """A permit for an attempt, or when to ask again."""
+        with self._turn:
+            if self._plain is not None and not command.scope.startswith(SCOPE):  # it counts what steps do, not what they wait for
+                try:
+                    self._plain.check()
+                except CircuitBreakerOpen as refused:
+                    return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
+            generation = self._scoped.closed_generation(command.scope)
+            if generation is not None:
+                return PermitGranted(command.call, LocalPermit(command.scope, generation, command.attempt_id, run_id))
+            answer = self._scoped.acquire(command.scope, command.attempt_id, command.call.token.owner, run_id, now)
+            if isinstance(answer, Permit):
+                return PermitGranted(command.call, answer, answer.probe)
+            if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:  # the current probe may close it at any moment
+                return PermitDenied(command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True)
+            return PermitDenied(command.call, answer.scope, answer.retry_at_s)
+
+    def standings(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
+        """See `ScopedBreakers.standings`."""
+        with self._turn:
+            return self._scoped.standings(now)
+
+    def settle(self, permit: Any, outcome: Any) -> None:
+        """Count how an attempt ended."""
+        with self._turn:
+            if type(permit) is not LocalPermit:
+                self._scoped.settle(permit, outcome, time.time())
+            elif outcome == "failure" or (outcome == "success" and not self._scoped.is_healthy(permit.scope)):
+                self._scoped.observe(permit.scope, permit.generation, permit.attempt_id, permit.run_id, outcome == "failure", time.time())
+            if self._plain is not None and outcome == "success":
+                self._plain.record_success()
+            elif self._plain is not None and outcome in {"failure", "error"}:
+                self._plain.record_failure()
+
+    def shut(self, scope: str, for_s: float) -> None:
+        """Keep the breaker open for so long."""
+        with self._turn:
+            self._scoped.shut(scope, for_s, time.time())
+
+
+@dataclass
+class Environment:
+    """One coordinator in one event loop: a compiled pipeline over a store."""
+
+    compiled: CompiledPipeline
+    store: RunStore
+    cipher: Cipher
+    logs: RunLogs
+    breakers: LocalBreakers
+    threads: StepThreads
+    owner: Owner
+    mirror: Mirror | None = None
+    children: ChildRuns | None = None
+
+    @cached_property
+    def hosted(self) -> HostedPipeline:
+        """The pipeline as this process hosts it."""
+        hosted = HostedPipeline(self.compiled)
+        hosted.breakers = self.breakers
+        return hosted
+
+    @property
+    def plan(self) -> Plan:
+        return self.compiled.plan
+
+    @property
+    def limits(self) -> Limits:
+        return self.compiled.limits
+
+    @property
+    def output_types(self) -> list[Any]:
+        """The type that each step of the block declares for its output, or None."""
+        return self.compiled.output_types
+
+
+class LocalEngine:
+    """Drives the runs that callers of this process wait for."""
+
+    def __init__(self, environment: Environment) -> None:
+        self._environment = environment
+        limits = environment.limits
+        runner = StepRunner(environment.threads, limits.payload_bytes_max)
+        self._executor = LocalExecutor(
+            runner, environment.owner, environment.logs, self._answered, self._broken, self._record, environment.children
+        )
+        self.scheduler: Scheduler[LocalRun] = Scheduler(_now, environment.cipher, self._executor)
+        mirrored = None if environment.mirror is None else self._mirrored
+        self._appends = AppendQueue(self.scheduler, environment.logs, limits.batch_runs_max, self._spawn, mirrored)
+        self.scheduler.on_append = self._appends.want
+        self.scheduler.on_timer = self._set_timer
+        self.scheduler.on_event = _tell
+        self.scheduler.on_finished = LocalRun.end
+        self.scheduler.on_ending = self._appends.end
+        self.scheduler.on_waiting = self._waits
+        self.scheduler.on_refused = self._refused
+        self.scheduler.on_broken = LocalRun.end
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._fed = 0  # answers since the runs last advanced
+
+    async def drive(self, run: LocalRun, commands: Sequence[Command] = ()) -> None:
+        """Continue a run that was claimed until it has finished or waits; `commands` wait in its inbox.
+
+        Raises StoreError, OwnershipLost or LogCorrupted where it cannot continue here. Cancelling this drains the run: its work is
+        stopped, and its log says that it waits for an owner.
+        """
+        await self._driven(run, self.scheduler.adopt, run, commands)
+
+    async def park(self, run: LocalRun, record: RunParked) -> None:
+        """Put a run that was claimed aside without starting any of its steps. Raises as `drive` does."""
+        await self._driven(run, self.scheduler.park, run, record)
+
+    def take(self, run_id: str, commands: Sequence[Command]) -> None:
+        """Commands from outside have come for a run."""
+        self._appends.after(self.scheduler.take, run_id, commands)
+
+    def drain(self) -> None:
+        """Release every run, and those that are still to come."""
+        self._appends.after(self.scheduler.drain)
+
+    async def _driven(self, run: LocalRun, begin: Callable[..., None], *arguments: Any) -> None:
+        limits = self._environment.limits
+        try:
+            self._appends.after(begin, *arguments)
+            await run.ended()
+        except asyncio.CancelledError:
+            self._appends.after(self.scheduler.release, run)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(limits.drain_s):
+                    await run.ended()
+            raise
+        finally:
+            if not run.is_gone:
+                self.scheduler.drop(run)
+            if run.stopping:  # a step that ignores its cancellation is left behind
+                await asyncio.wait(run.stopping, timeout=limits.drain_s)
+        if run.error is not None:
+            raise run.error
+
+    # --- what the scheduler says ---------------------------------------------------------------------------------------------
+
+    def _waits(self, run: LocalRun) -> None:
+        if not run.is_gone:
+            self.scheduler.drop(run)
+        run.end()
+
+    def _refused(self, run: LocalRun, answer: Answer | StoreError) -> None:
+        run.end(answer if isinstance(answer, StoreError) else self._refusal(run, answer))
+
+    def _refusal(self, run: LocalRun, answer: Answer) -> AgentRaftError:
+        run_id, token, acknowledged = run.run_id, run.machine.token, run.acknowledged.index
+        if answer.kind is AnswerKind.FOREIGN:
+            return self._environment.logs.refuse_foreign(run_id)
+        if answer.kind is AnswerKind.NO_BLOB:
+            return LogCorrupted(f"run {run_id}: a blob that its log needs is gone from the store", run_id=run_id, index=answer.index)
+        if answer.kind is AnswerKind.MISSING:
+            return LogRewound(
+                f"run {run_id}: its log of {acknowledged} records is gone from the store; restore the store",
+                run_id=run_id,
+                acknowledged=acknowledged,
+                found=0,
+            )
+        return OwnershipLost(
+            f"run {run_id}: the store answered {answer.kind.value}; {answer.token.owner or 'no one'} owns it in epoch {answer.token.epoch}",
+            run_id=run_id,
+            owner=answer.token.owner,
+            rewound=answer.kind is AnswerKind.MOVED or answer.token.epoch < token.epoch,
+            epoch=token.epoch,
+        )
+
+    # --- what comes in -------------------------------------------------------------------------------------------------------
+
+    def _answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
+        """Runs advance together where other steps are about to start: after some of these, or when one of them waits."""
+        self.scheduler.feed(run, event, step)
+        self._fed += 1
+        if self._fed >= _TOGETHER_MAX or not self._executor.pool.queued or run.calls:  # its other calls may have to be cancelled
+            self._advance()
+        elif self._fed == 1:
+            asyncio.get_running_loop().call_soon(self._advance)
+
+    def _advance(self) -> None:
+        self._fed = 0
+        self._appends.after(self.scheduler.advance)
+
+    def _record(self, run: LocalRun, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
+        self._appends.after(self.scheduler.record, run, event, done)
+
+    def _broken(self, run: LocalRun, error: Exception) -> None:
+        if not run.is_gone:
+            self.scheduler.drop(run)
+            run.end(error)
+
+    def _mirrored(self, taken: Sequence[tuple[LocalRun, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
+        """The store has answered. A user's own checkpoint store is updated before the runs continue."""
+        for one, answer in zip(taken, answers, strict=True):
+            if isinstance(answer, Answer) and answer.kind is AnswerKind.APPENDED:
+                self._spawn(self._mirror(one, answer))
+            else:
+                self.scheduler.appended([one], [answer])
+
+    async def _mirror(self, one: tuple[LocalRun, AppendEntry], answer: Answer) -> None:
+        run, ready = one[0], one[0].ready
+        assert ready is not None
+        assert self._environment.mirror is not None
+        await self._environment.mirror.follow(run.state, run.outputs, ready.index, ready.decided)
+        self.scheduler.appended([one], [answer])
+
+    # --- time and tasks ------------------------------------------------------------------------------------------------------
+
+    def _set_timer(self, due: float) -> None:
+        if self._timer is not None:
+            if self._timer_at <= due:
+                return
+            self._timer.cancel()
+        self._timer_at = due
+        self._timer = asyncio.get_running_loop().call_later(max(0.0, due - _now()), self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._appends.after(self.scheduler.tick)
+        due = self.scheduler.next_tick
+        if due is not None:
+            self._set_timer(due)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+def _now() -> float:
+    return time.time()
+
+
+def _tell(run: LocalRun, announce: Announce) -> None:
+    if run.tell is not None:
+        run.tell(announce)

@@ -24,7 +24,6 @@ import msgspec
 
 from agentraft_ray.blocking import is_async
 from agentraft_ray.checkpoint.codec import Codec, decode_output, encode_output
-from agentraft_ray.checkpoint.output_types import OutputType, output_types
 from agentraft_ray.errors import (
     AgentRaftError,
     CallFailed,
@@ -44,7 +43,7 @@ from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, ErrorInfo, Question
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.child_runs import child_id
-from agentraft_ray.runtime.outputs import PastType
+from agentraft_ray.runtime.outputs import OutputType, PastType, output_types
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask

@@ -20,7 +20,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
-from agentraft_ray.runtime.steps import ends_us
+from agentraft_ray.runtime.step_runner import ends_us
 from agentraft_ray.taxonomy import APPROVAL_NEEDED, APPROVAL_NOT_NEEDED, FREE, Allowance, Cost, VerificationResult
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault

@@ -1,24 +1,41 @@
-"""Events for a run's observers: live, in order, and again from the log, each event once with its original id."""
+"""What follows a run from outside: its events, live and again from the log, and the mirror in a user's own checkpoint store."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import logging
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import msgspec
 
-from agentraft_ray.errors import InvalidConfig, LogRewound
-from agentraft_ray.events import Event, event_of
+from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
+from agentraft_ray.errors import (
+    InvalidConfig,
+    LogRewound,
+)
+from agentraft_ray.events import Event, event_of, verdict_of
 from agentraft_ray.protocol.announce import announcements
 from agentraft_ray.protocol.messages import Announce
-from agentraft_ray.protocol.records import OwnerClaimed, Record
+from agentraft_ray.protocol.records import OwnerClaimed, Record, RolledBack, StepCommitted
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.steps import ends_us
+from agentraft_ray.runtime.step_runner import ends_us
 
-__all__ = ["EventHook", "EventSink", "announcements_of", "events_behind", "logged_events", "place_of", "resumed", "rewound_before"]
+__all__ = [
+    "EventHook",
+    "EventSink",
+    "Mirror",
+    "announcements_of",
+    "events_behind",
+    "logged_events",
+    "place_of",
+    "resumed",
+    "rewound_before",
+]
+
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -125,3 +142,62 @@ def rewound_before(run_id: str, after: str | None, index: int) -> LogRewound:
 
 def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 18
+
+
+_FOLLOWED_MAX = 10_000  # runs that a mirror remembers; a forgotten one is copied again
+_NEW_RECORDS = 2  # of a run without progress: its admission and its first claim
+
+
+class Mirror:
+    """Keeps a user's own checkpoint store in step with the log. It is never read back; what it raises is reported, not obeyed.
+
+    A store that does not answer within `wait_s` seconds is treated as one that raises. The store may outlive this process, but the log does
+    not: data of a run that is new here comes from an earlier run with the same id, and is deleted.
+    """
+
+    def __init__(self, store: CheckpointStore, wait_s: float) -> None:
+        self._store = store
+        self._wait_s = wait_s
+        self._followed: OrderedDict[str, None] = OrderedDict()
+
+    async def follow(self, state: RunState, outputs: RunOutputs, first: int, records: tuple[Record, ...]) -> None:
+        """Mirror the commits and rollbacks that are now in the log, from position `first` on."""
+        try:
+            async with asyncio.timeout(self._wait_s):
+                if state.run_id not in self._followed:
+                    await self._begin(state, outputs, first)
+                await self._repeat(state, outputs, first, records)
+        except Exception:  # noqa: BLE001 - the boundary to the user's code
+            self._followed.pop(state.run_id, None)  # what it has missed comes with the next append
+            what, run_id = type(self._store).__name__, state.run_id
+            _log.exception("the checkpoint store %s failed to mirror run %s", what, run_id, extra={"run_id": run_id})
+
+    async def _begin(self, state: RunState, outputs: RunOutputs, first: int) -> None:
+        """Restore the mirror to the log before position `first`: it is empty, except for a fork or a run forgotten here."""
+        await self._store.clear(state.run_id)
+        for step in range(state.plan.size if first > _NEW_RECORDS else 0):
+            if state.is_committed(step) and state.position(step) < first:
+                await self._save(state, outputs, await outputs.fetch_record(state.position(step)))
+        self._followed[state.run_id] = None
+        if len(self._followed) > _FOLLOWED_MAX:
+            self._followed.popitem(last=False)
+
+    async def _repeat(self, state: RunState, outputs: RunOutputs, first: int, records: tuple[Record, ...]) -> None:
+        for position, record in enumerate(records, first):
+            if isinstance(record, StepCommitted):
+                await self._save(state, outputs, record)
+            elif isinstance(record, RolledBack):
+                # This call removes everything behind a step; committed steps that a rollback in a DAG keeps are saved again. Later commits
+                # are saved in their turn.
+                await self._store.rollback_to(state.run_id, record.suspect - 1)
+                for step in range(record.suspect, state.plan.size):
+                    if state.is_committed(step) and state.position(step) < position:
+                        await self._save(state, outputs, await outputs.fetch_record(state.position(step)))
+
+    async def _save(self, state: RunState, outputs: RunOutputs, record: StepCommitted) -> None:
+        certificate = record.certificate
+        step = certificate.step
+        output = outputs.decode(step, await outputs.fetch_payload(record.output))
+        verdict = verdict_of(certificate).to_dict()
+        name = state.plan.name(step)
+        await self._store.save(Checkpoint(state.run_id, step, name, output, certificate.attempt, verdict, record.at))

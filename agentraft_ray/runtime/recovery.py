@@ -1,6 +1,6 @@
 """Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read.
 
-On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`engine.py`).
+On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`coordinator.py`).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from agentraft_ray.checkpoint.base import Answer, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.protocol.records import Payload, Record, RunParked, StepCommitted, Wait
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.active_run import ActiveRun
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.run_log import AcknowledgedLogs, RunLogs
+from agentraft_ray.runtime.scheduler import ActiveRun
 from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["Recovered", "Recovery", "refuse_unreadable", "rewound_record"]

@@ -12,7 +12,6 @@ from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, Checkp
 from agentraft_ray.checkpoint.codec import as_first_written, decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
-from agentraft_ray.checkpoint.output_types import TASK_INPUTS
 from agentraft_ray.errors import (
     ForeignKey,
     InvalidConfig,
@@ -42,6 +41,7 @@ from agentraft_ray.protocol.records import (
     encode_record,
 )
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.runtime.outputs import TASK_INPUTS
 from agentraft_ray.telemetry.tracing import current_trace, traced, tracing
 
 __all__ = [
@@ -56,8 +56,10 @@ __all__ = [
     "conflict",
     "is_partial",
     "is_same",
+    "run_id_of",
     "task_record",
 ]
+
 
 _READ_RECORDS_MAX = 5_000
 
@@ -77,6 +79,14 @@ def is_same(task: TaskRecord, other: TaskRecord) -> bool:
     if task.goal != other.goal:
         return False
     return task.inputs == other.inputs or task.inputs == as_first_written(other.inputs) or as_first_written(task.inputs) == other.inputs
+
+
+def run_id_of(task: Task, run_id: str | None) -> str:
+    """The id of a run of `task`: `run_id`, else that of the task. Raises InvalidConfig for what is no task."""
+    if not isinstance(task, Task):
+        written = f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
+        raise InvalidConfig(f"a run needs a Task, not {type(task).__name__}; write {written}")
+    return run_id or task.id
 
 
 def task_record(task: Task, limits: Limits) -> TaskRecord:

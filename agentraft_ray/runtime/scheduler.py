@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import logging
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
+from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
     Announce,
@@ -28,6 +30,7 @@ from agentraft_ray.protocol.messages import (
     CancelAttempt,
     PermitDenied,
     PermitGranted,
+    Ready,
     ReleasePermit,
     RunStep,
     ShutScope,
@@ -41,19 +44,152 @@ from agentraft_ray.protocol.messages import (
     VerdictReturned,
     Verify,
 )
-from agentraft_ray.protocol.records import RunParked
-from agentraft_ray.runtime.active_run import ActiveRun
+from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import Commits
 from agentraft_ray.runtime.commands import cancel_children, command_event
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.executor import Executor
 from agentraft_ray.runtime.judging import follow, waits_long
-from agentraft_ray.runtime.outputs import History
-from agentraft_ray.runtime.run_log import RunLogs, append_entry
+from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
+from agentraft_ray.runtime.run_log import Acknowledged, RunLogs, append_entry
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
-from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
+from agentraft_ray.telemetry.tracing import RunTrace
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
 
-__all__ = ["AppendQueue", "Scheduler"]
+__all__ = ["ActiveRun", "AppendQueue", "Executor", "Scheduler"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class ActiveRun:
+    """One run, from a claimed state until it finishes, waits, or has another owner.
+
+    `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
+    `recording` = what waits until inner calls of its steps are in the log, by number.
+    `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
+    """
+
+    __slots__ = (
+        "acknowledged",
+        "announced_waits",
+        "calls",
+        "commits",
+        "hosted",
+        "is_draining",
+        "is_gone",
+        "machine",
+        "needs_verifier",
+        "outputs",
+        "ready",
+        "recording",
+        "run_id",
+        "seen",
+        "state",
+        "task",
+        "trace",
+        "wake_at",
+    )
+
+    def __init__(
+        self,
+        hosted: HostedPipeline,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        listening: bool = False,
+    ) -> None:
+        self.run_id = state.run_id
+        self.hosted = hosted
+        self.state = state
+        self.task = task_copy(state.task)  # for rules of this process alone
+        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        compiled = hosted.compiled
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
+        self.commits: Commits | None = None  # for hosts that make its result
+        self.needs_verifier: bytes | None = None  # an output about which rules had no instant verdict
+        self.ready: Ready | None = None
+        self.calls: dict[int, Any] = {}
+        self.recording: dict[int, asyncio.Future[CallStands | None]] | None = None
+        self.seen: set[str] | None = None
+        self.announced_waits: tuple[Wait, ...] | None = None
+        self.wake_at: float | None = None
+        self.acknowledged = Acknowledged(state.token, state.index, state.head)
+        self.trace = trace
+        if trace is not None:
+            trace.follow(state.token.epoch, state.traced_epochs[0])
+        if hosted.counter is not None:
+            hosted.counter.began()
+        self.is_draining = False
+        self.is_gone = False
+
+    def appended(self, answer: Answer) -> tuple[tuple[Any, ...], int]:
+        """The append is stored. The commands that may now be carried out, and how many steps it committed."""
+        ready = self.ready
+        assert ready is not None
+        self.ready = None
+        self.acknowledged = Acknowledged(answer.token, answer.index, answer.head)
+        position, counter, commits = ready.index, self.hosted.counter, 0
+        for record in ready.decided:
+            if counter is not None:
+                counter.note(self.state, record)
+            if type(record) is StepCommitted:
+                commits += 1
+                data = record.output.data
+                if data is None:
+                    data = next((blob for digest, blob in ready.blobs if digest == record.output.digest), None)
+                if data is not None:
+                    self.outputs.keep(record.certificate.step, position, data)
+            elif type(record) is RunFinished or type(record) is RunParked:
+                _log_end(self.run_id, record)
+            if self.commits is not None:
+                self.commits.note(record)
+            position += 1
+        if self.trace is not None:
+            self.trace.appended(ready.decided)
+        return ready.commands, commits
+
+    def call_stands(self, answer: CallStands) -> None:
+        """An inner call of a step is in the log: its caller continues."""
+        done = None if self.recording is None else self.recording.pop(answer.number, None)
+        if done is not None and not done.done():
+            done.set_result(answer)
+
+    def leave(self) -> None:
+        """This process drives it no more. Steps that still run may record nothing."""
+        self.is_gone = True
+        for done in (self.recording or {}).values():
+            if not done.done():
+                done.set_result(None)
+
+
+def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
+    """Log why a run failed, or what it waits for: its result may have no reader."""
+    about = {"run_id": run_id}
+    if isinstance(record, RunParked):
+        is_trouble = any(wait.kind == "verifier" for wait in record.waits)
+        _log.log(logging.WARNING if is_trouble else logging.INFO, "run %s waits for %s", run_id, in_words(record.reasons), extra=about)
+    elif record.outcome == "failed" and record.error is not None:
+        _log.warning("run %s failed: %s: %s", run_id, record.error.kind, record.error.message, extra=about)
+
+
+class Executor(Protocol):
+    """Carries out the calls of runs. Each is answered with the protocol's own event, through `Scheduler.answered`."""
+
+    def run_step(self, run: Any, command: RunStep) -> None:
+        """Run a step function."""
+
+    def verify(self, run: Any, command: Verify) -> None:
+        """Ask a verifier."""
+
+    def cancel(self, run: Any, number: int) -> AnyEvent | None:
+        """Stop the work on a call. The event that says what it has cost, where that is known at once."""
+
+    def spent(self, run: Any) -> Cost:
+        """What the open calls of a run have cost so far, where that is known at once."""
 
 
 def _instant_verdict(

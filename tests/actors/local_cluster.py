@@ -26,17 +26,15 @@ from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettin
 from agentraft_ray.actors.definitions import Definition, load_compiled
 from agentraft_ray.actors.hosting import LongPollActor
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.client_messages import RunSubmission
 from agentraft_ray.actors.rpc.lines import PeerLost
-from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.rpc.messages import RunSubmission, encode
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
-from agentraft_ray.checkpoint.calls import LoopState
 from agentraft_ray.checkpoint.connections import Reply
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.checkpoint.redis import LoopState, RedisCheckpointStore
 from agentraft_ray.checkpoint.scripts import TRANSITION, frame, sha1
 from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscriber
 from agentraft_ray.errors import AgentRaftError, StoreError

@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task
-from agentraft_ray.actors.rpc.client_messages import Outcome
+from agentraft_ray.actors.rpc.messages import Outcome
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.cluster.coordinator import ClusterRun
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
-from agentraft_ray.runtime.event_loop import EventLoopThread
+from agentraft_ray.runtime.threads import EventLoopThread
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import COMPILED, Shard, cluster_of, coordinator_of, link_to
 

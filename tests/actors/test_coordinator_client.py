@@ -13,24 +13,26 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task
-from agentraft_ray.actors.rpc.client_messages import (
+from agentraft_ray.actors.rpc.lines import PeerLost
+from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
+    Loaded,
     NotificationPage,
     Outcome,
     RunSubmission,
     SubmissionAccepted,
     SubmissionReplies,
     SubscriptionStarted,
+    decode,
+    encode,
 )
-from agentraft_ray.actors.rpc.lines import PeerLost
-from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscription
 from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.runtime.engine import Environment
+from agentraft_ray.runtime.executor import Environment
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
 

@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Limits, MockVerifier, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.protocol.messages import StepRaised, StepReturned
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.outputs import AncestorOutputs, History, LoggedOutputs, LoggedRuns
+from agentraft_ray.runtime.outputs import AncestorOutputs, History
 from agentraft_ray.taxonomy import VerificationResult
 from tests.actors.hosted import at_work, compiled
 from tests.store.servers import TestServer, binaries, running

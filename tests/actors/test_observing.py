@@ -10,8 +10,7 @@ from types import ModuleType
 
 import pytest
 
-from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.observing import Observer, Observing
+from agentraft_ray.actors.control import ControlledActor, Figures, Observer, Observing
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.telemetry import JsonFormatter
 from agentraft_ray.telemetry.metrics import Meter, collecting, stop_collecting
@@ -87,9 +86,9 @@ def test_json_logs_name_the_actor() -> None:
 
 
 async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake = ModuleType("agentraft_ray.actors.observing")
+    fake = ModuleType("agentraft_ray.actors.control")
     fake.RayMeter = lambda deployment: Meter()  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "agentraft_ray.actors.observing", fake)
+    monkeypatch.setitem(sys.modules, "agentraft_ray.actors.control", fake)
     monkeypatch.setattr("agentraft_ray.actors.control._HEARTBEAT_S", 0.002)
 
     class Actor(ControlledActor):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from agentraft_ray.actors.rpc.client_messages import SubscriptionStarted
-from agentraft_ray.actors.rpc.subscriptions import Subscriptions
+from agentraft_ray.actors.rpc.messages import SubscriptionStarted
+from agentraft_ray.actors.rpc.server import Subscriptions
 
 
 def notification(number: int) -> SubscriptionStarted:

@@ -11,7 +11,7 @@ import pytest
 from agentraft_ray.actors.hosting import Request
 from agentraft_ray.actors.rpc.messages import Returning
 from agentraft_ray.actors.rpc.server import ClientQueue
-from agentraft_ray.runtime.task_pool import TaskPool
+from agentraft_ray.runtime.step_runner import TaskPool
 
 
 class Ask:

@@ -29,7 +29,7 @@ from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.identity import digest
 from agentraft_ray.protocol.messages import VerdictReturned
 from agentraft_ray.protocol.records import Payload, StepCommitted, decode_record
-from agentraft_ray.runtime import task_pool
+from agentraft_ray.runtime import step_runner
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from tests.actors.hosted import Client, compiled, until, verifier
 
@@ -64,7 +64,7 @@ def verdict(reply: Any) -> VerificationResult:
 
 
 async def test_a_batch_of_instant_verdicts_comes_back_whole(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_pool, "HELD_S_MAX", 60.0)
+    monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)
     here = await client(RulesVerifier(), hold_s=60)
     replies = await here.exchange(*(here.judge("" if k % 2 else "A sentence.") for k in range(100)))
     assert [verdict(reply).passed for reply in replies] == [True, False] * 50

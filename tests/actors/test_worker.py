@@ -16,7 +16,7 @@ from agentraft_ray.actors.worker import WorkerActor
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.protocol.messages import StepRaised, StepReturned
-from agentraft_ray.runtime import task_pool
+from agentraft_ray.runtime import step_runner
 from agentraft_ray.runtime.child_runs import waits_for_run
 from tests.actors.hosted import Client, at_work, compiled, until, worker
 
@@ -52,7 +52,7 @@ class Gate:
 
 
 async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(task_pool, "HELD_S_MAX", 60.0)  # however slow this machine is
+    monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)  # however slow this machine is
     tasks = set()
 
     async def step(ctx: StepContext) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.checkpoint.server_binary import find_server
+from agentraft_ray.checkpoint.embedded import find_server
 from benchmarks.processes import CpuMeter, cpu_s, ray_processes
 from benchmarks.throughput.bare_loop import BATCH_MAX, BareCoordinator, BareWorker, bare_loop
 from tests.lean_ray import lean_ray

@@ -19,8 +19,8 @@ import yaml
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.checkpoint.server_binary import find_server
 from agentraft_ray.testing.store_conformance import StoreConformance
 
 pytestmark = pytest.mark.server

@@ -25,7 +25,7 @@ from pathlib import Path
 
 import redis
 
-from agentraft_ray.checkpoint.server_binary import find_server, settings
+from agentraft_ray.checkpoint.embedded import find_server, settings
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted
 from benchmarks.chaos.campaign import Audited, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all

@@ -15,7 +15,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.cluster import Cluster, actor_factory
+from agentraft_ray.cluster import Cluster, deployment
 from agentraft_ray.errors import InvalidConfig
 from tests.ray.pipelines import HANGING, LINGERING, ON_ACCELERATOR, ON_GPU, QUICKSTART, Patient, executions
 from tests.ray.programs import has_ended
@@ -102,7 +102,7 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
 def test_resources_that_no_node_has_are_refused_with_what_is_missing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
     monkeypatch.setitem(cluster._deployed._settings.__dict__, "start_s", 1.0)  # how long it waits for such a node
-    monkeypatch.setattr(actor_factory, "_CALL_S", 0.5)  # and for each answer of the worker that never starts
+    monkeypatch.setattr(deployment, "_CALL_S", 0.5)  # and for each answer of the worker that never starts
     for _ in range(2):
         with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
             wrap(pipeline, cluster=cluster)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.checkpoint.server_binary import find_server
+from agentraft_ray.checkpoint.embedded import find_server
 from tests.ray.programs import descendants
 from tests.store.servers import free_port, running
 

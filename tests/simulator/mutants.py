@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.identity import OwnerToken, digest
-from agentraft_ray.protocol import budget, dispatch, speculation, transitions, verification
+from agentraft_ray.protocol import budget, speculation, transitions
 from agentraft_ray.protocol.attempt import Attempt, Phase, Speculation
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
@@ -146,7 +146,7 @@ def certifies_anything(certify: Any) -> Any:
 
 def commits_what_was_rejected(_: Any) -> Any:
     def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
-        verification.commit(run, attempt, certifies_anything(verification._certify_attempt)(run, attempt, result))
+        transitions.commit(run, attempt, certifies_anything(transitions._certify_attempt)(run, attempt, result))
 
     return reject
 
@@ -201,7 +201,7 @@ def believes_blame(_: Any) -> Any:
         attempt.phase = Phase.RECHECK
         suspicion = VerificationResult.fail(ErrorType.CONTRADICTION, verifier="blame")
         call = run.open_call(attempt)
-        verification.rechecked(run, attempt, VerdictReturned(call, suspicion))
+        transitions.rechecked(run, attempt, VerdictReturned(call, suspicion))
 
     return recheck
 
@@ -224,7 +224,7 @@ def forgets_claims(claimed: Any) -> Any:
 
 def counts_outages(_: Any) -> Any:
     def met(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
-        dispatch.fail_attempt(run, attempt, event.cause, event.message, event.final, away=event.outage)
+        transitions.fail_attempt(run, attempt, event.cause, event.message, event.final, away=event.outage)
 
     return met
 
@@ -275,7 +275,7 @@ def first_attempt_again(start_lineage: Any) -> Any:
 def fault_passes(_: Any) -> Any:
     def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
         if attempt.payload is not None:
-            verification.commit(run, attempt, verification._certify_attempt(run, attempt, VerificationResult.ok(verifier="first")))
+            transitions.commit(run, attempt, transitions._certify_attempt(run, attempt, VerificationResult.ok(verifier="first")))
 
     return failed
 
@@ -616,29 +616,29 @@ BUGS: dict[str, Bug] = {
     "no_append_id": _bug((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": _bug((LogTable, "append", writes_a_retry_again)),
     "reply_of_an_earlier_life": _bug((RunMachine, "feed", hears_everybody)),
-    "commit_without_certificate": _bug((verification, "reject", commits_what_was_rejected)),
-    "fault_is_a_pass": _bug((verification, "verifier_failed", fault_passes)),
-    "named_time_not_heard": _bug((verification, "verifier_failed", forgets_the_time)),
+    "commit_without_certificate": _bug((transitions, "reject", commits_what_was_rejected)),
+    "fault_is_a_pass": _bug((transitions, "verifier_failed", fault_passes)),
+    "named_time_not_heard": _bug((transitions, "verifier_failed", forgets_the_time)),
     "late_verdict_after_rollback": _bug((RunMachine, "abandon_calls", remembers_closed_calls), (RunMachine, "feed", takes_late_verdicts)),
     "rollback_lists_too_little": _bug((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": _bug((_APPLY, RolledBack, keeps_a_dependent)),
-    "blame_is_believed": _bug((verification, "recheck", believes_blame)),
+    "blame_is_believed": _bug((transitions, "recheck", believes_blame)),
     "lineage_stays_after_rollback": _bug((StepHistory, "start_lineage", same_lineage)),
     "attempts_restart_after_rollback": _bug((StepHistory, "start_lineage", first_attempt_again)),
-    "repeat_judged_alike": _bug((verification, "judge", judges_its_own_repeat)),
+    "repeat_judged_alike": _bug((transitions, "judge", judges_its_own_repeat)),
     "repeat_never_reaches_people": _bug((RunState, "rejected_before", takes_opinions_for_facts)),
     "retries_without_end": _bug((RunState, "exhausted", always(False))),
     "budget_starts_anew": _bug((_APPLY, OwnerClaimed, starts_anew)),
     "budget_starts_anew_with_a_retry": _bug((_APPLY, RunReopened, starts_anew)),
     "reservations_refunded_on_claim": _bug((_APPLY, OwnerClaimed, refunds_on_claim)),
     "poison_swallowed": _bug((_APPLY, OwnerClaimed, forgets_claims)),
-    "outage_costs_retries": _bug((dispatch, "_found_away", counts_outages)),
+    "outage_costs_retries": _bug((transitions, "_found_away", counts_outages)),
     "workers_without_end": _bug((transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_for_ever)),
     "timeouts_refunded": _bug((RunState, "_keep_reserved", always(None))),
-    "dispatch_without_reservation": _bug((dispatch, "_send", reserves_nothing)),
+    "dispatch_without_reservation": _bug((transitions, "_send", reserves_nothing)),
     "approval_of_another_output": _bug((transitions, "_is_about", always(True)), (transitions, "_decide_approval", approves_anything)),
     "approval_by_output_skipped": _bug((StepSpec, "asks_a_person", skips_the_function)),
-    "gate_stands_open": _bug((dispatch, "open_attempt", opens_every_gate)),
+    "gate_stands_open": _bug((transitions, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": _bug((transitions, "take_command", leaves_commands)),
     "cancel_goes_on": _bug((RunMachine, "finish", ignores_cancel)),
     "resumed_in_silence": _bug((RunMachine, "persist", resumes_in_silence)),
@@ -654,10 +654,10 @@ BUGS: dict[str, Bug] = {
     "ahead_on_another_answer": _bug((speculation, "_keep", believes_the_worker)),
     "ahead_off_the_budget": _bug((budget, "reserve", reserves_for_the_first)),
     "ahead_survives_a_rejection": _bug(
-        (Run, "discard_speculation", remembers_what_was_dropped), (verification, "commit", commits_what_was_dropped)
+        (Run, "discard_speculation", remembers_what_was_dropped), (transitions, "commit", commits_what_was_dropped)
     ),
     "ahead_verdicts_mixed_up": _bug((speculation, "note_verdicts", mixes_verdicts_up)),
-    "ahead_without_verdict": _bug((verification, "_promote", needs_no_verdict)),
+    "ahead_without_verdict": _bug((transitions, "_promote", needs_no_verdict)),
     "ahead_settled_for_nothing": _bug((Run, "discard_speculation", settles_for_nothing)),
     "calls_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("calls"))),
     "rejected_work_given_back": _bug((_APPLY, AttemptRejected, gives_rejected_work_back)),
@@ -667,7 +667,7 @@ BUGS: dict[str, Bug] = {
     "equal_calls_are_one": _bug((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)),
     "effect_repeated_by_the_next_owner": _bug((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)),
     "last_answer_counts": _bug((_APPLY, CommandTaken, hears_the_last_answer)),
-    "answers_wake_nobody": _bug((dispatch, "answered", always(None))),
+    "answers_wake_nobody": _bug((transitions, "answered", always(None))),
     "children_told_after_the_end": _bug((Host, "tell_children", always(True))),
     "children_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("children"))),
     "ahead_settled_too_early": _bug((Run, "discard_speculation", settles_what_is_cost_pending)),

@@ -18,7 +18,7 @@ from typing import Self
 
 import redis
 
-from agentraft_ray.checkpoint.server_binary import identify
+from agentraft_ray.checkpoint.embedded import identify
 
 _START_S = 10.0
 

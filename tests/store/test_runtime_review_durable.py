@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Event, EventType, Limits, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, VerifyInput, wrap
+from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.checkpoint.server_binary import find_server
 from agentraft_ray.errors import LogRewound
 from tests.store.servers import TestServer, running
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.checkpoint.server_binary import cut_unfinished
+from agentraft_ray.checkpoint.embedded import cut_unfinished
 
 
 def command(*words: bytes) -> bytes:

@@ -25,8 +25,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray.checkpoint.codec import NESTING_MAX, Cipher, EncryptingCipher, NoCipher, as_first_written, decode_output, encode_output
-from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
+from agentraft_ray.runtime.outputs import OutputType
 
 numpy = pytest.importorskip("numpy")
 

@@ -73,7 +73,7 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     """A cluster starts many, also after a crash, when runs wait for them."""
     code = "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if m.startswith('agentraft_ray.')])"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "agentraft_ray.runtime.steps" in loaded
+    assert "agentraft_ray.runtime.step_runner" in loaded
     assert not [name for name in ("rules", "grounding", "llm", "entailment") if f"agentraft_ray.verifier.{name}'" in loaded]
 
 

@@ -37,7 +37,7 @@ from agentraft_ray.errors import BudgetExhausted, CircuitBreakerOpen, InvalidCon
 from agentraft_ray.protocol import decode_record
 from agentraft_ray.protocol.messages import RunStep
 from agentraft_ray.protocol.plan import Policies, StepSpec
-from agentraft_ray.runtime.engine import Mirror
+from agentraft_ray.runtime.observers import Mirror
 from agentraft_ray.runtime.outputs import RunOutputs
 from tests.unit.scripted_runs import ScriptedRun
 

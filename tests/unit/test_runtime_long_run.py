@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.limits import Limits
-from agentraft_ray.runtime.results import Commits
+from agentraft_ray.result import Commits
 
 _STEPS = 60
 

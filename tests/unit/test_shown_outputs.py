@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.identity import digest
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.ledger.outputs import display_text
+from agentraft_ray.runtime.outputs import OutputType
 
 
 class Way(Enum):

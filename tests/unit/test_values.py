@@ -29,8 +29,8 @@ import pytest
 
 from agentraft_ray import AheadBy, ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.actors.definitions import pickled
-from agentraft_ray.checkpoint.output_types import OutputType
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
+from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.values import annotations
 from agentraft_ray.verifier import CallableVerifier
 from tests.lean_python import lean_python  # noqa: F401 - a fixture

@@ -1,0 +1,681 @@
+"""Runs step functions, in one process and in workers: async ones on the event loop, sync ones in threads. The outcome is an event.
+
+A pool of tasks runs one job after the other, so that a step that never waits needs no task of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from itertools import chain
+from typing import Any, Protocol, Self, TypeVar
+
+import msgspec
+
+from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
+from agentraft_ray.identity import digest
+from agentraft_ray.outages import outage_of
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.protocol.attempt import leader
+from agentraft_ray.protocol.messages import (
+    RunStep,
+    SpeculationReturned,
+    StepAsked,
+    StepRaised,
+    StepReturned,
+    StepSamples,
+)
+from agentraft_ray.protocol.plan import Plan, StepSpec
+from agentraft_ray.protocol.records import TaskRecord
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray.runtime.inner_calls import AttemptOver, Recorder, StepCalls
+from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
+from agentraft_ray.runtime.threads import StepThreads, WatchedLoop
+from agentraft_ray.taxonomy import FREE, Cost, FailureCause
+from agentraft_ray.telemetry.logs import running_step
+from agentraft_ray.tracebacks import at_work
+
+__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepRunner", "TaskPool", "ends_us", "executions_of"]
+
+
+T = TypeVar("T")
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class RunningStep:
+    """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
+
+    The clock starts when the function does: waiting for a thread does not count. `pure` as in `Step`, `votes` = it is
+    one of several samples. `recorder` makes the way to the owner of the run; it and `recorded` are
+    for inner calls, see `StepCalls`.
+    """
+
+    __slots__ = (
+        "_began",
+        "_billed",
+        "_calls",
+        "_coroutine",
+        "_ctx",
+        "_fn",
+        "_host",
+        "_pure",
+        "_recorded",
+        "_recorder",
+        "_thread",
+        "_votes",
+        "call",
+        "is_async",
+        "timeout_s",
+    )
+
+    def __init__(
+        self,
+        call: Any,
+        fn: Callable[[StepContext], Any],
+        ctx: StepContext,
+        timeout_s: float | None,
+        pure: bool = False,
+        votes: bool = False,
+        recorder: Callable[[], Recorder] | None = None,
+        recorded: tuple[tuple[bytes, int], ...] = (),
+    ) -> None:
+        self.call = call
+        self.timeout_s = timeout_s
+        self.is_async = _is_async(fn)  # it runs on the event loop
+        self._fn = fn
+        self._ctx = ctx
+        self._pure = pure
+        self._began = 0.0
+        self._billed = FREE
+        self._coroutine: Any = None  # what runs, to report where a step hangs
+        self._thread: int | None = None
+        self._votes = votes
+        self._recorder = recorder
+        self._recorded = recorded
+        self._calls: StepCalls | None = None
+        self._host: Any = None
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
+        return self
+
+    def __reduce__(self) -> Any:
+        """A step may send its context to another process, which cannot record anything."""
+        return _Elsewhere, ()
+
+    async def run(
+        self, threads: StepThreads, bytes_max: int, wanted: Any, ends: Callable[[RunningStep], None] | None, *, is_timed: bool = False
+    ) -> StepReturned | StepRaised:
+        """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
+
+        `wanted` = the `OutputType` of the function. `ends` is called when the attempt is to be
+        stopped, with `ended` as its event: it waits for people, or its time is over. Unless `is_timed`, the host checks the latter, by
+        `left_s`.
+        """
+        fn, ctx, is_async = self._fn, self._ctx, self.is_async
+        timer = None
+        self._host = threads, bytes_max, asyncio.get_running_loop(), ends
+        ctx.host = self
+        labelled = running_step.set(ctx)
+        try:
+            if not is_async:
+                await threads.take_room()
+            self._began = time.perf_counter()
+            if is_timed and self.timeout_s is not None and ends is not None:
+                timer = asyncio.get_running_loop().call_later(self.timeout_s, ends, self)
+            output = fn(ctx) if is_async else await threads.call(self._in_thread, ctx)
+            self._thread = None
+            if is_async or inspect.isawaitable(output):
+                self._coroutine = output
+                output = await output
+        except BaseException as error:
+            if ends_us(error):
+                raise
+            return self.raised(error)
+        finally:
+            ctx.host = _OVER
+            if self._calls is not None:
+                self._calls.close()
+            running_step.reset(labelled)
+            if timer is not None:
+                timer.cancel()
+        return self._returned(output, bytes_max, wanted)
+
+    def _in_thread(self, ctx: StepContext) -> Any:
+        self._thread = threading.get_ident()
+        return self._fn(ctx)
+
+    @property
+    def calls(self) -> StepCalls:
+        """What the function calls through its context; made at the first call, since most steps have none."""
+        if self._calls is None:
+            threads, bytes_max, loop, ends = self._host
+            why = "votes" if self._votes else "is pure" if self._pure else ""
+            suspend = None if ends is None else partial(ends, self)
+            made = StepCalls(
+                self._ctx,
+                None if self._recorder is None else self._recorder(),
+                self._recorded,
+                threads,
+                bytes_max,
+                self.bill,
+                loop,
+                suspend,
+                why,
+                waits_in_thread=not self.is_async,
+            )
+            with _changing:  # the step may call from several threads
+                self._calls = self._calls or made
+        return self._calls
+
+    @property
+    def context(self) -> StepContext:
+        """What the function was called with."""
+        return self._ctx
+
+    def left_s(self) -> float | None:
+        """How much of its time a running step has left; None where it has no bound."""
+        return None if self.timeout_s is None else self.timeout_s - (time.perf_counter() - self._began)
+
+    def bill(self) -> Cost:
+        """What the attempt has used since this was last asked."""
+        used = self._ctx.cost
+        seconds = time.perf_counter() - self._began if self._began else 0.0
+        if used is FREE and self._billed is FREE:  # it has booked nothing, as most steps
+            self._billed = Cost(0, 0.0, seconds)
+            return self._billed
+        try:
+            total = Cost.of(used.tokens, used.usd, used.seconds + seconds, used.known_usd)
+        except (TypeError, ValueError, AttributeError):  # the step has replaced `ctx.cost`
+            total = Cost(0, None, seconds)
+        part = total if self._billed is FREE else total.less(self._billed)
+        self._billed = total
+        return part
+
+    def raised(self, error: BaseException) -> StepRaised:
+        """The event for an attempt that ended in `error`."""
+        return self._raised(FailureCause.RAISED, described(error), error=error)
+
+    @property
+    def is_asking(self) -> bool:
+        """Whether it waits for people, and for nothing else."""
+        return self._calls is not None and self._calls.is_asking
+
+    def ended(self) -> StepRaised | StepAsked:
+        """The event for an attempt that is stopped, with what it has booked so far: it waits for people, or its time is over."""
+        if self.is_asking:
+            return StepAsked(self.call, self.bill())
+        place = at_work(self._coroutine, self._thread)
+        where = f"; it was at {place}" if place else ""
+        return self._raised(FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}")
+
+    def called_off(self) -> StepRaised:
+        """The event for an attempt that is no longer awaited: it only carries the bill."""
+        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
+
+    def _returned(self, output: Any, bytes_max: int, wanted: Any) -> StepReturned | StepRaised:
+        try:
+            data = encode_output(output, wanted)
+        except OutputNotEncodable as error:
+            return self._raised(FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}"))
+        except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
+            return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
+        if len(data) > bytes_max:
+            message = f"PayloadTooLarge: the output is {len(data):,} bytes, over {bytes_max:,}; store it elsewhere and return a reference"
+            return self._raised(FailureCause.TOO_LARGE, message, final=True)
+        return StepReturned(self.call, data, self.bill())
+
+    def _raised(self, cause: FailureCause, message: str, *, final: bool = False, error: BaseException | None = None) -> StepRaised:
+        """The event; it is also logged in this process, where the author of the step looks first."""
+        ctx, traceback = self._ctx, "" if error is None else traceback_of(error)
+        away = None if error is None else outage_of(error)
+        about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
+        if away is None:
+            words = "run %s: step %r failed, attempt %d: %s" + ("\n%s" if traceback else "")
+            _log.warning(words, ctx.run_id, ctx.step_name, ctx.attempt, message, *[traceback] * bool(traceback), extra=about)
+        else:  # where that was raised is of no interest, and it may come again and again
+            _log.warning(
+                "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about
+            )
+        if away is not None and self._pure:
+            away = msgspec.structs.replace(away, is_harmless=True)
+        given = b"" if self._calls is None else self._calls.given
+        return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, given)
+
+
+class _Elsewhere:
+    """What the context of a step has in the place of its host in another process."""
+
+    @property
+    def calls(self) -> StepCalls:
+        raise AgentRaftError("the context of a step was sent to another process, where it can call nothing: do that in the step itself")
+
+
+class _Over:
+    """What the context of a step has in the place of its host when the step is over."""
+
+    @property
+    def calls(self) -> StepCalls:
+        raise AttemptOver
+
+
+_OVER = _Over()
+_changing = threading.Lock()
+
+
+def ends_us(error: BaseException) -> bool:
+    """Whether an exception from user code is meant for this task or this process, and is not a failure of that code."""
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt)
+
+
+def _is_async(fn: Callable[..., Any]) -> bool:
+    code = getattr(fn, "__code__", None)
+    if code is not None and code.co_flags & inspect.CO_COROUTINE:  # most are; it is asked for every attempt
+        return True
+    while isinstance(fn, partial):
+        fn = fn.func
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(getattr(fn, "__call__", None))  # noqa: B004
+
+
+class SpeculativeSteps:
+    """A step with its speculative successors, and their bill. `call` is its id at the host; it is in the event."""
+
+    timeout_s = None  # each of its steps has its own, checked here
+    is_async = False
+
+    def __init__(
+        self,
+        call: Any,
+        asked: RunStep,
+        run_id: str,
+        task: TaskRecord,
+        outputs: CommittedOutputs,
+        near: dict[int, bytes],
+        compiled: CompiledPipeline,
+    ) -> None:
+        """`near` = the encoded outputs of the first step's parents, by step; the speculative steps add their own."""
+        self.call = call
+        self._asked = asked
+        self._run_id = run_id
+        self._task = task
+        self._outputs = outputs
+        self._near = near
+        self._compiled = compiled
+        self._running: set[RunningStep] = set()
+        self._spent = FREE
+
+    async def run(self, threads: StepThreads, bytes_max: int) -> SpeculationReturned | StepRaised:
+        """Run until a step has no output, or as far as was asked. Only cancellation passes through."""
+        plan, made, basis, size = self._compiled.plan, list[StepSamples](), b"", 0
+        step: int | None = self._asked.step
+        spent = FREE
+        while step is not None:
+            outcome = await self._step(step, basis, threads, bytes_max, is_first=not made)
+            if isinstance(outcome, StepRaised):
+                if not made:
+                    return outcome
+                spent = outcome.cost
+                break
+            made.append(outcome)
+            answer, lead = leader(dict(outcome.answers))
+            size += sum(len(one) for one, _ in outcome.answers)
+            if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.ahead or 0):
+                break
+            if size > self._compiled.limits.ahead_bytes_max:
+                break
+            self._near[step], basis = answer, digest(answer)
+            step = plan.follower(step)
+        return SpeculationReturned(self.call, tuple(made), spent)
+
+    def left_s(self) -> None:
+        """It has no time-out itself."""
+
+    def bill(self) -> Cost:
+        """What it has used so far."""
+        return sum((running.bill() for running in self._running), self._spent)
+
+    def raised(self, error: BaseException) -> StepRaised:
+        """The event for speculation that ended in `error`."""
+        return StepRaised(self.call, FailureCause.RAISED, described(error), self.bill(), traceback=traceback_of(error))
+
+    def called_off(self) -> StepRaised:
+        """The event for speculation that is no longer awaited: it only carries the bill."""
+        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
+
+    async def _step(self, step: int, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepSamples | StepRaised:
+        spec = self._compiled.plan.step(step)
+        before = self._spent
+        if spec.timeout_s is None:
+            return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
+        try:
+            async with asyncio.timeout(spec.timeout_s) as timer:
+                return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            cost = self.bill().less(before)
+            self._running.clear()
+            self._spent = before + cost
+            return StepRaised(self.call, FailureCause.TIMED_OUT, f"it did not return within {spec.timeout_s} s", cost)
+
+    async def _vote(
+        self, step: int, spec: StepSpec, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool
+    ) -> StepSamples | StepRaised:
+        """One answer, or as many samples as it takes until one is ahead: under a budget no more than were reserved."""
+        answers: dict[bytes, int] = {}
+        drawn, cost, wanted = 0, FREE, spec.ahead_by or 1
+        away: StepRaised | None = None
+        is_metered = self._compiled.plan.policies.budget is not None
+        while wanted > 0:
+            samples = [self._sample(step, number, threads, bytes_max, is_first=is_first) for number in range(drawn, drawn + wanted)]
+            for event in await asyncio.gather(*samples) if wanted > 1 else [await samples[0]]:
+                cost = cost + event.cost
+                if isinstance(event, StepReturned):
+                    answers[event.data] = answers.get(event.data, 0) + 1
+                elif not spec.ahead_by or event.final:
+                    return StepRaised(self.call, event.cause, event.message, cost, event.final, event.traceback, event.outage)
+                elif event.outage is not None:
+                    away = event
+            if away is not None and not answers:
+                return StepRaised(self.call, away.cause, away.message, cost, traceback=away.traceback, outage=away.outage)
+            drawn += wanted
+            _, lead = leader(answers)
+            wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.samples_max - drawn)
+        return StepSamples(tuple(answers.items()), drawn, basis, cost)
+
+    async def _sample(self, step: int, sample: int, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepReturned | StepRaised:
+        asked, compiled = self._asked, self._compiled
+        context = StepContext(
+            task_copy(self._task),
+            AncestorOutputs(self._outputs, step, self._near),
+            asked.attempt if is_first else 0,
+            asked.hint if is_first else None,
+            self._run_id,
+            compiled.plan.name(step),
+            asked.lineage if is_first else 0,
+            sample,
+            keys_of=asked.keys_of,
+        )
+        running = RunningStep(self.call, compiled.pipeline.step_at(step).fn, context, None, pure=True)
+        self._running.add(running)
+        types = compiled.output_types
+        event = await running.run(threads, bytes_max, types[step % len(types)], None)
+        self._running.discard(running)
+        self._spent = self._spent + event.cost
+        return event
+
+
+def executions_of(plan: Plan, step: int, event: StepReturned | SpeculationReturned | StepRaised) -> list[tuple[int, float]]:
+    """The steps that were run for an event about `step`, each with the seconds that it took."""
+    if not isinstance(event, SpeculationReturned):
+        return [(step, event.cost.seconds)]
+    return [(one, made.cost.seconds) for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False)]
+
+
+class StepRunner:
+    """Runs steps on this event loop and in `threads`; outputs may have `bytes_max`."""
+
+    def __init__(self, threads: StepThreads, bytes_max: int) -> None:
+        self.threads = threads
+        self.bytes_max = bytes_max
+
+    def prepare(
+        self,
+        call: Any,
+        asked: RunStep,
+        compiled: CompiledPipeline,
+        run_id: str,
+        task: TaskRecord,
+        outputs: CommittedOutputs,
+        near: dict[int, bytes],
+        recorder: Callable[[], Recorder],
+    ) -> RunningStep | SpeculativeSteps:
+        """An attempt that is about to run. `call` is what its host knows it by; `near` = the encoded outputs of its parents, by step;
+        `recorder` makes the way to the owner of the run, for the inner calls of the step."""
+        if asked.ahead is not None:
+            return SpeculativeSteps(call, asked, run_id, task, outputs, near, compiled)
+        step = asked.step
+        context = StepContext(
+            task_copy(task),
+            AncestorOutputs(outputs, step, near),
+            asked.attempt,
+            asked.hint,
+            run_id,
+            compiled.plan.name(step),
+            asked.lineage,
+            asked.sample,
+            FREE,
+            asked.keys_of,
+        )
+        wanted = compiled.pipeline.step_at(step)
+        return RunningStep(call, wanted.fn, context, asked.timeout_s, wanted.pure, wanted.samples is not None, recorder, asked.recorded)
+
+    def run(
+        self, running: RunningStep | SpeculativeSteps, compiled: CompiledPipeline, step: int, ends: Callable[[RunningStep], None]
+    ) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
+        """Run it to its end. `ends` is called when it must be stopped, because it waits for people or a sync function has timed out; the
+        host checks the time-out of an async one."""
+        if isinstance(running, SpeculativeSteps):
+            return running.run(self.threads, self.bytes_max)
+        types = compiled.output_types
+        return running.run(self.threads, self.bytes_max, types[step % len(types)], ends, is_timed=not running.is_async)
+
+
+# --- the tasks that steps and verdicts run in -------------------------------------------------------------------------------------
+
+
+HELD_S_MAX = 0.05
+"""How long a task may keep the event loop; then results can leave, and others have their turn. A batch of some hundred
+instant steps takes a tenth of that, also on a machine that has too much to do."""
+
+_EMPTY = contextvars.Context()
+
+
+class Job:
+    """Something to do. It is settled once, by the first of its end, its time-out and its cancellation.
+
+    It starts in a copy of `context`, so that no context variable of one job reaches another.
+    """
+
+    __slots__ = ("context", "is_settled", "running", "timer", "worker")
+
+    def __init__(self, context: contextvars.Context = _EMPTY) -> None:
+        self.context = context
+        self.is_settled = False
+        self.worker: _Worker | None = None
+        self.running: Any = None  # the host's data about it while it is in progress
+        self.timer: asyncio.TimerHandle | None = None  # ends when the job is settled
+
+    def settle(self, answer: Any) -> None:
+        """Answer the job; only while it is not settled."""
+        self.is_settled = True
+        self.running = None
+        if self.timer is not None:
+            self.timer.cancel()
+        self.answered(answer)
+
+    def answered(self, answer: Any) -> None:
+        """Where the answer goes."""
+        raise NotImplementedError
+
+
+class JobHost(Protocol):
+    """Defines what a job does."""
+
+    def begin(self, job: Any) -> Awaitable[Any]:
+        """Accept a job; await the result to run it."""
+
+    def waits(self, job: Any) -> None:
+        """A job has started and takes a while: the time to set a timer."""
+
+    def reply(self, job: Any, done: Any) -> Any:
+        """The answer for what awaiting it gave."""
+
+    def failed(self, job: Any, error: BaseException) -> Any:
+        """The answer for what it raised instead. A cancellation that this pool did not ask for comes here too."""
+
+    def name(self, job: Any) -> str:
+        """Its name, for people who look for what blocks their event loop."""
+
+
+class _Worker:
+    __slots__ = ("context", "is_watched", "is_yielding", "job", "since", "task")
+
+    def __init__(self, context: contextvars.Context) -> None:
+        self.context = context
+        self.task: asyncio.Task[None] | None = None
+        self.job: Job | None = None
+        self.is_watched = False  # the event loop reports when the task waits
+        self.is_yielding = False
+        self.since = 0.0  # when it got the event loop
+
+
+class TaskPool:
+    """The jobs of one host and the tasks that do them.
+
+    With `slots`, at most so many at a time; the others wait in order. A job that waits for another run, which has its own limits, takes no
+    slot meanwhile (`leave_slot`, `take_slot`).
+    """
+
+    def __init__(self, host: JobHost, slots: int | None = None) -> None:
+        self._host = host
+        self._slots = slots
+        self._queue: deque[Any] = deque()
+        self._workers: set[_Worker] = set()
+        self._next: _Worker | None = None  # the one that is about to take from the queue
+        self._elsewhere = 0
+        self._watch = WatchedLoop(lambda: bool(self._workers), self._running)
+        self._is_watching = False
+        self.done = 0
+
+    @property
+    def queued(self) -> int:
+        """How many jobs wait for a task."""
+        return len(self._queue)
+
+    @property
+    def busy(self) -> int:
+        """How many tasks there are; all but one of them are in a job."""
+        return len(self._workers)
+
+    def add(self, job: Job) -> None:
+        """Queue a job; `go` must follow."""
+        self._queue.append(job)
+
+    def go(self) -> None:
+        """Make a task take the queued jobs."""
+        if self._queue and self._next is None and (self._slots is None or len(self._workers) - self._elsewhere < self._slots):
+            worker = self._next = _Worker(self._queue[0].context)
+            self._workers.add(worker)
+            loop = asyncio.get_running_loop()
+            worker.is_watched = True
+            loop.create_task(self._work(worker), context=worker.context.copy()).add_done_callback(_retrieved)
+            loop.call_soon(self._waits, worker)
+            if not self._is_watching:
+                self._is_watching = True
+                self._watch.watch()
+
+    def leave_slot(self) -> None:
+        """A job waits for another run."""
+        self._elsewhere += 1
+        self.go()
+
+    def take_slot(self) -> None:
+        """It continues without waiting for a slot, because it has started."""
+        self._elsewhere -= 1
+
+    def take_back(self) -> list[Any]:
+        """The jobs that have not started; none will now."""
+        queued = [job for job in self._queue if not job.is_settled]
+        self._queue.clear()
+        return queued
+
+    def stop(self, job: Job) -> asyncio.Task[None] | None:
+        """End a job that was settled: what is queued never starts, what runs is cancelled. The task that runs it, if one does."""
+        task = None if job.worker is None else job.worker.task
+        if task is not None:
+            task.cancel()
+        return task
+
+    def _running(self, task: asyncio.Task[object]) -> str:
+        """The job of a task, for readers in another thread."""
+        job = next((worker.job for worker in list(self._workers) if worker.task is task), None)
+        return "" if job is None else self._host.name(job)
+
+    def _waits(self, worker: _Worker) -> None:
+        """Called by the event loop, so the task has yielded: it waits, or has ended."""
+        worker.is_watched = False
+        if worker.job is not None and not worker.job.is_settled:
+            self._host.waits(worker.job)
+        if self._next is worker and not worker.is_yielding:
+            self._next = None
+        self.go()
+
+    async def _work(self, worker: _Worker) -> None:
+        queue, host, context = self._queue, self._host, worker.context
+        task = worker.task = asyncio.current_task()
+        assert task is not None
+        worker.since = time.perf_counter()
+        try:
+            while queue:
+                job = queue[0]
+                if job.context is not context and job.context != context:
+                    return
+                del queue[0]
+                if job.is_settled:
+                    continue
+                if not worker.is_watched:  # it has waited
+                    worker.is_watched = True
+                    worker.since = time.perf_counter()
+                    asyncio.get_running_loop().call_soon(self._waits, worker)
+                job.worker, worker.job = worker, job
+                try:
+                    answer = host.reply(job, await host.begin(job))
+                except GeneratorExit:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - the boundary: nothing that a job does ends its host
+                    answer = None if job.is_settled else host.failed(job, error)
+                job.worker = worker.job = None
+                self.done += 1
+                is_clean = not task.cancelling() and contextvars.copy_context() == context
+                if is_clean and self._next is None:  # what the answer adds to the queue is for this task
+                    self._next = worker
+                if not job.is_settled:
+                    job.settle(answer)
+                if not is_clean:
+                    return  # what it leaves behind must not reach the next one
+                if time.perf_counter() - worker.since > HELD_S_MAX and queue:
+                    worker.is_yielding = True
+                    await asyncio.sleep(0)
+                    worker.is_yielding = False
+                    worker.since = time.perf_counter()
+        except GeneratorExit:  # the event loop has ended: nothing can run the waiting jobs
+            queue.clear()
+            raise
+        finally:
+            self._ended(worker)
+
+    def _ended(self, worker: _Worker) -> None:
+        self._workers.discard(worker)
+        if self._next is worker:
+            self._next = None
+        self.go()
+
+
+def _retrieved(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        task.exception()
