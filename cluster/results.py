@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import contextvars
 import queue
 import time
+from collections import deque
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sized
 from typing import Any
 
@@ -25,6 +27,7 @@ __all__ = ["Results"]
 
 _POLL_S = 0.2  # how often a blocked caller wakes up, so that Ctrl-C works
 _TELL_S = 0.5
+_FOLLOWED_AT_ONCE = 128
 _ASIDE_MAX = 1_000  # runs that wait for people and are kept back until the others have ended
 _LOOK_S = 1.0  # between two checks of runs that wait for people while others run
 
@@ -54,6 +57,8 @@ class Results:
         self._tally = Tally(len(tasks) if isinstance(tasks, Sized) else None)
         self._report = ProgressLine() if progress is True else progress or None
         self._under_way = 0
+        self._new: deque[tuple[Task, contextvars.Context]] = deque()  # on their way to the cluster's loop
+        self._is_following = False
         self._ended: queue.SimpleQueue[RunResult] = queue.SimpleQueue()
         self._wake: Callable[[], None] | None = None
         self._aside: dict[Subscriber, Outcome] = {}  # runs that wait for people, and for what; changed on the cluster's loop alone
@@ -142,9 +147,23 @@ class Results:
         if self._cluster.is_closed:
             raise StoreUnavailable(CLOSED)
         self._under_way += 1
-        self._cluster.background.call(lambda: self._follow(task))
+        self._new.append((task, contextvars.copy_context()))
+        if not self._is_following:
+            self._is_following = True
+            self._cluster.background.call(self._follow_new)
 
     # --- on the cluster's loop -------------------------------------------------------------------------------------------------
+
+    def _follow_new(self) -> None:
+        """Submit the new tasks, some at a time: the cluster works on the first ones while the others are encoded."""
+        self._is_following = False  # before the check: a task that comes from here on calls again
+        count = len(self._new)
+        for _ in range(count if self._cluster.is_closed else min(count, _FOLLOWED_AT_ONCE)):  # the loop of a closed one ends soon
+            task, context = self._new.popleft()
+            context.run(self._follow, task)  # its run is traced within the caller's span
+        if self._new:
+            self._is_following = True
+            asyncio.get_running_loop().call_soon(self._follow_new)
 
     def _follow(self, task: Task) -> None:
         try:
