@@ -419,7 +419,7 @@ class CoordinatorActor(ControlledActor):
                 peer, policy, self.owner.id, self.scheduler.permitted, timings=self.timings.breakers
             )
             breakers.start()
-        hosted.breakers = breakers
+        hosted.use_breakers(breakers)
 
     # --- time ------------------------------------------------------------------------------------------------------------------
 

@@ -47,9 +47,10 @@ class RemoteExecutor:
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """See `Executor`."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
-        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, *_inputs(run, command.step), trace)
-        is_quick = hosted.seconds[command.step % hosted.plan.width] < _QUICK_S
-        self._pool(run, command).send(request, alone=command.fresh_worker, is_quick=is_quick)
+        task, parents = _inputs(run, command.step)
+        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, task, parents, trace)
+        place = command.step % hosted.plan.width
+        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.seconds[place] < _QUICK_S)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -75,7 +76,7 @@ class RemoteExecutor:
             if found is not None:
                 run, command, _ = found
                 run.calls.pop(command.call.number, None)
-                event = reply.event if isinstance(reply, Answered) else WorkerLost(command.call)
+                event = reply.event if type(reply) is Answered else WorkerLost(command.call)
                 if type(event) is StepReturned:
                     seconds, place = run.hosted.seconds, command.step % run.hosted.plan.width
                     seconds[place] = max(event.cost.seconds, seconds[place] / 2)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import hashlib
 import re
+from hashlib import sha256
 from typing import NamedTuple
 
 from agentraft_ray.errors import InvalidConfig
@@ -55,12 +55,12 @@ def check_run_ids(run_ids: list[str]) -> list[str]:
 
 def digest(data: bytes | bytearray) -> bytes:
     """SHA-256 of `data`, 32 bytes."""
-    return hashlib.sha256(data).digest()
+    return sha256(data).digest()
 
 
 def digest_of_parts(*parts: bytes) -> bytes:
     """SHA-256 over length-prefixed parts, so that moving a byte from one part to the next changes the digest."""
-    state = hashlib.sha256()
+    state = sha256()
     for part in parts:
         state.update(len(part).to_bytes(8, "big"))
         state.update(part)
@@ -69,10 +69,10 @@ def digest_of_parts(*parts: bytes) -> bytes:
 
 def chain(head: bytes, stored: bytes) -> bytes:
     """The head hash after appending `stored` to a log whose head hash was `head`."""
-    return hashlib.sha256(head + stored).digest()
+    return sha256(head + stored).digest()
 
 
 def idempotency_key(run_id: str, step: str, lineage: int, attempt: int | None = None) -> str:
     """The key that a step passes to outside services, 32 hex digits; with `attempt`, one that differs for each correction."""
     text = f"{run_id}\n{step}\n{lineage}" + ("" if attempt is None else f"\n{attempt}")
-    return hashlib.sha256(text.encode()).hexdigest()[:32]
+    return sha256(text.encode()).hexdigest()[:32]

@@ -370,10 +370,10 @@ class PoolPeer:
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
-            if isinstance(reply, SessionChanged):
+            if type(reply) is Answered and not self._waits and not self._cancelled and self.open.pop(reply.ticket, None):  # most are
+                good.append(reply)
                 continue
-            request = self.open.get(reply.ticket)
-            if request is None:
+            if isinstance(reply, SessionChanged) or (request := self.open.get(reply.ticket)) is None:
                 continue
             self._waits.discard(reply.ticket)
             if isinstance(reply, StepWaits):

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import time
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
+from itertools import accumulate, chain
 from typing import NamedTuple
 
 from redis.exceptions import RedisError
@@ -70,16 +72,11 @@ class Write:
 
     def take(self, room_runs: int, room_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
         """The next items that a batch has room for, and their bytes; they count as sent from now on."""
-        first, size = self.sent, 0
-        stop = min(first + room_runs, len(self.items))
-        for position in range(first, stop):
-            more = size + len(self.items[position])
-            if more > room_bytes and not (at_least_one and position == first):
-                stop = position
-                break
-            size = more
-        self.sent = stop
-        return range(first, stop), size
+        first = self.sent
+        sizes = [0, *accumulate(map(len, self.items[first : first + room_runs]))]
+        count = max(bisect_right(sizes, room_bytes) - 1, int(at_least_one))
+        self.sent = first + count
+        return range(first, self.sent), sizes[count]
 
     def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
         """Store the answers to the items at `positions`; wakes the caller when none is missing, unless it has gone."""
@@ -113,8 +110,11 @@ class SlotBatch:
     __slots__ = ("anchor", "answered", "command", "mark", "parts", "size")
 
     def __init__(self, parts: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
-        keys = [key for write, positions in parts for position in positions for key in write.keys[position]]
-        items = [write.items[position] for write, positions in parts for position in positions]
+        keys: list[str] = []
+        items: list[bytes] = []
+        for write, positions in parts:
+            keys += chain.from_iterable(map(write.keys.__getitem__, positions))
+            items += map(write.items.__getitem__, positions)
         if has_index:
             keys += (names.open, names.finished)
         self.anchor = keys[0]

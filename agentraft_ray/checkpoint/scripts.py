@@ -45,6 +45,7 @@ __all__ = [
 
 
 _length = struct.Struct(">I").pack
+_one_record = struct.Struct(">II32sI32sI32sII").pack
 
 
 @cache
@@ -510,24 +511,17 @@ def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, clai
 def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
     """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
     wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
-    parts = [
-        _append_header(wide, entry.status, leased, entry.token, entry.claim),
-        _length(entry.index),
-        _length(len(entry.append_id)),
-        entry.append_id,
-        _length(len(entry.head)),
-        entry.head,
-        _length(len(entry.new_head)),
-        entry.new_head,
-        _length(len(entry.records)),
-    ]
-    for record in entry.records:
-        parts += (_length(len(record)), record)
+    item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
+    name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
+    if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:  # most are; the same bytes as below
+        item += _one_record(entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])) + records[0]
+    else:
+        item += _length(entry.index) + frame((name, head, new_head)) + _length(len(records)) + frame(records)
     if not wide:
-        return b"".join(parts), keys.core(entry.run_id)
+        return item, keys.core(entry.run_id)
     taken = [command_id.encode() for command_id in entry.taken]
-    parts.append(frame((entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))))
-    return b"".join(parts), keys.run(entry.run_id)
+    more = (entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))
+    return item + frame(more), keys.run(entry.run_id)
 
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:

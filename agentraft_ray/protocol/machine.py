@@ -15,7 +15,7 @@ from agentraft_ray.protocol import transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
-from agentraft_ray.protocol.run import Encrypt, Run, plain
+from agentraft_ray.protocol.run import Encrypt, PermitNow, Run
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE
 
@@ -27,14 +27,17 @@ _APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no furthe
 class RunMachine(Run):
     """Drives one run on behalf of the owner `state.token`.
 
-    `state` is the fold of a log whose last claim is that token's. `encrypt` makes stored bytes of record bytes. `listening`: there are
-    observers, so `Announce` commands are needed.
+    `state` is the fold of a log whose last claim is that token's. `encrypt` makes stored bytes of record bytes; None: they are the
+    same. `listening`: there are observers, so `Announce` commands are needed. With `permit_now`, first attempts need no round trip to
+    a closed breaker.
     """
 
     __slots__ = ("_full", "_head", "_index", "_is_drained", "_is_started")
 
-    def __init__(self, state: RunState, *, encrypt: Encrypt = plain, listening: bool = True) -> None:
-        super().__init__(state, encrypt=encrypt, listening=listening)
+    def __init__(
+        self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True, permit_now: PermitNow | None = None
+    ) -> None:
+        super().__init__(state, encrypt=encrypt, listening=listening, permit_now=permit_now)
         self._index, self._head = state.index, state.head  # where the log is when all that was taken is appended
         self._full: tuple[Ready, ...] = ()  # appends that are full, before the next one
         self._is_started = False
@@ -104,12 +107,7 @@ class RunMachine(Run):
         if self._full:
             ready, self._full = self._full[0], self._full[1:]
             return ready
-        if self._records:
-            return self._take_next()
-        if not self._commands:
-            return None
-        commands, self._commands = tuple(self._commands), []
-        return Ready(self.token, self._index, self._head, (), (), self._head, (), (), (), *self._status_and_outcome(), commands)
+        return self._take_next() if self._records or self._commands else None
 
     def take_commands(self) -> list[AnyCommand] | None:
         """The commands of the next `Ready`, at less cost, if that has no records; else None."""
@@ -118,16 +116,9 @@ class RunMachine(Run):
         commands, self._commands = self._commands, []
         return commands
 
-    def _status_and_outcome(self) -> tuple[str, str]:
-        """The run's status and outcome, as the store lists them."""
-        state = self.state
-        if state.finished is not None:
-            return "finished", state.finished.outcome
-        return "open" if state.parked is None else "parked", ""
-
     def _take_next(self) -> Ready:
         state = self.state
-        status, outcome = self._status_and_outcome()
+        finished = state.finished
         ready = Ready(
             self.token,
             self._index,
@@ -138,8 +129,8 @@ class RunMachine(Run):
             self._blobs,
             self._needs,
             self._taken,
-            status,
-            outcome,
+            "finished" if finished is not None else "open" if state.parked is None else "parked",
+            "" if finished is None else finished.outcome,
             tuple(self._commands),
         )
         self._index, self._head = state.index, state.head
@@ -194,9 +185,9 @@ class RunMachine(Run):
     def _open_attempts(self) -> None:
         """Open an attempt at every ready step that has none. Rules only close attempts, and never start one themselves."""
         state, attempts = self.state, self.attempts
-        if not self._is_started or len(attempts) == len(state.ready):
+        if not self._is_started:
             return
-        for step in sorted(state.ready.difference(attempts)):
+        for step in sorted(state.ready):
             while step in state.ready and step not in attempts and state.finished is None:  # an attempt may be over at once
                 transitions.open_attempt(self, step)
 

@@ -18,14 +18,13 @@ from agentraft_ray.protocol.records import CostBooked, ErrorInfo, Payload, Recor
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Encrypt", "Run", "plain"]
+__all__ = ["Encrypt", "PermitNow", "Run"]
 
 Encrypt = Callable[[str, int, bytes, bytes], bytes]
-"""(run id, index, record bytes, head hash before it) -> stored bytes: encryption, or nothing."""
+"""(run id, index, record bytes, head hash before it) -> stored bytes."""
 
-
-def plain(run_id: str, index: int, data: bytes, head: bytes) -> bytes:  # noqa: ARG001
-    return data
+PermitNow = Callable[[str, str, str], object | None]
+"""(scope, attempt id, run id) -> the permit of a breaker that is closed. None: the machine asks with `AcquirePermit`. It must not wait."""
 
 
 class Run:
@@ -46,18 +45,22 @@ class Run:
         "late",
         "listening",
         "now",
+        "permit_now",
         "plan",
         "policies",
         "state",
         "token",
     )
 
-    def __init__(self, state: RunState, *, encrypt: Encrypt = plain, listening: bool = True) -> None:
+    def __init__(
+        self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True, permit_now: PermitNow | None = None
+    ) -> None:
         self.state = state
         self.plan = state.plan
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
+        self.permit_now = permit_now
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
@@ -78,14 +81,15 @@ class Run:
     def persist(self, record: Record) -> None:
         """Decide on a record: fold it into the state and queue it for the log."""
         state = self.state
-        position = state.index
-        stored = self._encrypt(state.run_id, position, encode_record(record), state.head)
+        stored = encode_record(record)
+        if self._encrypt is not None:
+            stored = self._encrypt(state.run_id, state.index, stored, state.head)
         state.apply(record, stored)
         self._records.append(stored)
         self._bytes += len(stored)
         self._decided.append(record)
         if self.listening:
-            self._commands.extend(announcements(state, record, position))
+            self._commands.extend(announcements(state, record, state.index - 1))
 
     def command(self, command: AnyCommand) -> None:
         """Queue an action for after the next append."""
@@ -171,8 +175,7 @@ class Run:
         """End an attempt. `outcome` is for the breaker."""
         if attempt.calls:
             self.abandon_calls(attempt)
-        if attempt.permit is not None:
-            self.release(attempt, outcome)
+        self.release(attempt, outcome)
         if attempt.probe is not None:
             self.release_probe(attempt, "released")
         if attempt.speculation:

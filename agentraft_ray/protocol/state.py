@@ -421,12 +421,13 @@ class RunState:
         certificate = record.certificate
         step = certificate.step
         self._check_subject(certificate, record.output.digest)
-        self._check_payload(record.output, certificate.output)
+        if record.output is not self._hashed:
+            self._check_payload(record.output, certificate.output)
         approved = step in self.approved and self.approved[step] == (certificate.lineage, certificate.output)
         if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
             self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
         spec = self.plan.step(step)
-        if (spec.asks_a_person(certificate.approval) and not approved) or (
+        if (spec.needs_approval and spec.asks_a_person(certificate.approval) and not approved) or (
             spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
         ):
             self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")
@@ -648,7 +649,8 @@ class RunState:
         if record.outcome == "succeeded" and self.committed != self.plan.size:
             self._refuse("a run succeeds only when every step is committed")
         self._unpark(record.at)
-        self._book(record.late)
+        if record.late is not FREE:
+            self._book(record.late)
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
@@ -727,7 +729,7 @@ class RunState:
                 self._book(cost)
                 return
         if self.charged is self.cost and not self.reservations:  # nothing was ever reserved: one sum serves as both
-            self.charged = self.cost = self.cost + cost
+            self.charged = self.cost = cost if self.cost is FREE else self.cost + cost
             return
         self.cost = self.cost + cost
         reserved = sum([self.reservations.pop(key) for key in list(self.reservations) if key[:2] == (step, attempt)], FREE)
@@ -794,7 +796,7 @@ class RunState:
             self._refuse(f"the verdict is about run {certificate.run}")
         if certificate.output != output:
             self._refuse("the verdict is about another output")
-        parents, inputs, goal, policy = self.made_from(step)
+        parents, inputs, goal, policy = self._made_from.get(step) or self.made_from(step)
         if certificate.parents != parents or certificate.inputs != inputs:
             self._refuse("the verdict was made on other inputs than the parents' present commits")
         if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):

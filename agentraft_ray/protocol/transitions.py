@@ -87,8 +87,21 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
     elif state.questions.get(step):
         _await_answers(run, attempt)
-    elif step not in state.histories or not _backs_off(run, attempt, history):
+    elif step not in state.histories:
+        _begin_first(run, attempt)
+    elif not _backs_off(run, attempt, history):
         ask_permit(run, attempt)
+
+
+def _begin_first(run: Run, attempt: Attempt) -> None:
+    """Dispatch a first attempt at once if its breaker is closed. A retry always asks: the failure before it must count first."""
+    policies = run.policies
+    if run.permit_now is not None and policies.breaker and not policies.speculate_max and run.state.parked is None:
+        attempt.permit = run.permit_now(run.plan.scope(attempt.step), run.attempt_id(attempt.step, 0, 0), run.state.run_id)
+    if attempt.permit is None:
+        ask_permit(run, attempt)
+    else:
+        _dispatch(run, attempt)
 
 
 def _fail_exhausted(run: Run, step: int) -> None:
@@ -218,8 +231,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         return
     timeout_s = attempt.spec.timeout_s
     attempt.due = None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
-    has_lost_two = bool(attempt.losses) and attempt.losses.get(sample, 0) > 1
-    _run_step(run, attempt, sample, fresh_worker=has_lost_two)
+    _run_step(run, attempt, sample, sample in attempt.losses and attempt.losses[sample] > 1, None)
 
 
 def _send_with_speculation(run: Run, attempt: Attempt) -> None:
@@ -235,10 +247,10 @@ def _send_with_speculation(run: Run, attempt: Attempt) -> None:
     attempt.due = None
     if spec.timeout_s is not None and not run.policies.host_times_steps:
         attempt.due = run.now + spec.timeout_s + sum(run.plan.step(one.step).timeout_s or 0.0 for one in attempt.speculation)
-    _run_step(run, attempt, 0, ahead=len(attempt.speculation))
+    _run_step(run, attempt, 0, False, len(attempt.speculation))
 
 
-def _run_step(run: Run, attempt: Attempt, sample: int, *, fresh_worker: bool = False, ahead: int | None = None) -> None:
+def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, ahead: int | None) -> None:
     attempt.phase = RUNNING
     calls = run.state.calls
     run.command(
@@ -371,7 +383,7 @@ def _forget_calls(run: Run, attempt: Attempt, cause: FailureCause, given: bytes)
 
 def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> None:
     run.close_call(attempt, event.call.number)
-    attempt.cost = attempt.cost + event.cost
+    attempt.cost = event.cost if attempt.cost is FREE else attempt.cost + event.cost
     if attempt.speculation:
         speculation.ran_alone(run, attempt)
     if attempt.away_since or attempt.outage is not None:
@@ -591,7 +603,7 @@ def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None,
     match result.kind:
         case kind if kind is _PASS:
             certificate = _certify_attempt(run, attempt, result)
-            if attempt.spec.asks_a_person(certificate.approval):
+            if attempt.spec.needs_approval and attempt.spec.asks_a_person(certificate.approval):
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)
@@ -619,7 +631,7 @@ def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> 
     return True
 
 
-def _certify(run: Run, step: int, output: bytes, result: VerificationResult, *, remarks: bool = True) -> Certificate:
+def _certify(run: Run, step: int, output: bytes, result: VerificationResult, remarks: bool = True) -> Certificate:
     """Bind a verdict to exactly what it is about: this output of the step's open (or committed) attempt.
 
     `remarks` = its reasons are in the certificate; the record of a rejection has its own field for them.
@@ -653,14 +665,16 @@ def _certify(run: Run, step: int, output: bytes, result: VerificationResult, *, 
     )
 
 
-def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, *, remarks: bool = True) -> Certificate:
+def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True) -> Certificate:
     assert attempt.payload is not None
-    return _certify(run, attempt.step, attempt.payload.digest, result, remarks=remarks)
+    return _certify(run, attempt.step, attempt.payload.digest, result, remarks)
 
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
-    speculative, attempt.speculation = attempt.speculation, []
+    speculative = attempt.speculation
+    if speculative:  # or `close` would discard it
+        attempt.speculation = []
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
     if speculative:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -17,6 +17,7 @@ from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Retry
 from agentraft_ray.pipeline import Criticality, Pipeline, Step
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray.protocol.run import PermitNow
 from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import checked_verdict
 from agentraft_ray.taxonomy import VerificationResult
@@ -28,6 +29,7 @@ from agentraft_ray.verifier.vllm.settings import EngineSettings
 __all__ = ["ROLLBACK_DEPTH", "CompiledPipeline", "HostedPipeline", "RunSettings", "budget_spec", "compile_pipeline", "plan_of_pipeline"]
 
 ROLLBACK_DEPTH = 3
+_NO_VERDICT = VerificationResult.fault("there was no verdict yet")
 _warned: set[str] = set()
 _HOW_TO_MEASURE = (
     "measure it with `python -m agentraft_ray.verifier.calibration CASES --out FILE`, and pass"
@@ -69,6 +71,11 @@ class CompiledPipeline:
     plain: CircuitBreaker | None = None
     calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
+
+    @cached_property
+    def block(self) -> Sequence[Step]:
+        """The steps of the pipeline's block; step `n` is ``block[n % plan.width]``."""
+        return self.pipeline.block
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -266,15 +273,18 @@ class Breakers(Protocol):
 
     def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied | None: ...
 
+    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> object | None: ...
+
     def settle(self, permit: object, outcome: str) -> None: ...
 
     def shut(self, scope: str, for_s: float) -> None: ...
 
 
 class HostedPipeline:
-    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts."""
+    """What all runs of one pipeline share in one process. The host calls `use_breakers` before the first run starts."""
 
     breakers: Breakers
+    permit_now: PermitNow
 
     def __init__(self, compiled: CompiledPipeline) -> None:
         self.compiled = compiled
@@ -284,13 +294,23 @@ class HostedPipeline:
         self.counter = counter_of(compiled.plan)
         # Steps of the block that have returned in this process, and ~step where it was judged: what they need is really there.
         self.answered: set[int] = set()
-        self._checked: tuple[object, VerificationResult] | None = None
+        self.steps = compiled.pipeline.steps
+        self.output_types = compiled.output_types
+        # For each step of the block; None where a user's function decides about approval, which only a verifier's process calls.
+        self.instant_verifiers = [
+            None if callable(step.needs_approval) else verifier for step, verifier in zip(compiled.block, compiled.verifiers, strict=True)
+        ]
+        self.last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
+
+    def use_breakers(self, breakers: Breakers) -> None:
+        """Its runs ask these breakers."""
+        self.breakers, self.permit_now = breakers, breakers.permit_now  # bound once, not for each run
 
     def checked(self, result: object) -> VerificationResult:
         """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""
-        if self._checked is not None and self._checked[0] is result:  # fixed rules answer with one shared verdict
-            return self._checked[1]
+        if self.last_checked[0] is result:
+            return self.last_checked[1]
         verdict = checked_verdict(result, self.compiled.verifier.name, self.compiled.limits)
         if isinstance(result, VerificationResult) and type(result.evidence) is tuple:
-            self._checked = (result, verdict)
+            self.last_checked = (result, verdict)
         return verdict

@@ -178,14 +178,19 @@ class RunLogs:
     def admission(self, run_id: str, task: TaskRecord, plan: Plan, trace: str = "") -> tuple[bytes, bytes, RunState]:
         """What admits a run: its digest, its first record as it is stored, and the state that it leads to."""
         record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
-        stored = self.cipher.encrypt(run_id, 0, encode_record(record))
+        stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
         state.apply(record, stored)
         return self.admission_of(task), stored, state
 
     def admission_of(self, task: TaskRecord) -> bytes:
         """What the store keeps of a task to know it again. With a key, no one else can check a guess by it."""
-        return self.cipher.blob_name(admission_digest(task))
+        digest = admission_digest(task)
+        return self.cipher.blob_name(digest) if self.cipher.encrypts else digest
+
+    def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
+        data = encode_record(record)
+        return self.cipher.encrypt(run_id, index, data, head) if self.cipher.encrypts else data
 
     def _is_admitted_as(self, meta: RunMeta, digest: bytes) -> bool:
         return meta.admission == digest or meta.admission in self.cipher.blob_names(digest)  # the first release had no key for it
@@ -223,7 +228,7 @@ class RunLogs:
         """The append that takes over the run with the store entry `meta`, and the record in it."""
         token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
         record = OwnerClaimed(token.epoch, token.owner, time.time(), trace)
-        stored = self.cipher.encrypt(run_id, meta.index, encode_record(record), meta.head)
+        stored = self._stored(run_id, meta.index, record, meta.head)
         head = chain(meta.head, stored)
         return AppendEntry(run_id, token, head, meta.index, meta.head, (stored,), head, claim=meta.token), record
 

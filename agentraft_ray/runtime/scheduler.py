@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
@@ -106,7 +106,8 @@ class ActiveRun:
         self.hosted = hosted
         self.state = state
         self.task = task_copy(state.task)  # for rules of this process alone
-        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        encrypt = cipher.encrypt if cipher.encrypts else None
+        self.machine = RunMachine(state, encrypt=encrypt, listening=listening, permit_now=hosted.permit_now)
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
         self.commits: Commits | None = None  # for hosts that make its result
@@ -193,33 +194,34 @@ class Executor(Protocol):
 
 
 def _instant_verdict(
-    run: ActiveRun, step: int, attempt: int, data: bytes, near: dict[int, bytes], timeout_s: float
+    run: ActiveRun, step: int, attempt: int, data: bytes, near: Mapping[int, bytes], timeout_s: float
 ) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
     hosted = run.hosted
-    compiled = hosted.compiled
-    judged = compiled.pipeline.steps[step]
-    if callable(judged.needs_approval):  # a user's function, which is a verifier's to ask
+    place = step % hosted.plan.width
+    verifier = hosted.instant_verifiers[place]
+    if verifier is None:
         return None
-    verifier = compiled.verifier_of(step)
     try:
         try:
-            output = run.outputs.judged(step, data)
+            output = hosted.output_types[place].decode(data, is_new=True)
         except OutputMismatch as error:
             return hosted.checked(misfit_verdict(error))
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
-        verdict = verifier.verify_now(VerifyInput(run.task, judged, output, History(run.outputs, step, near), attempt, timeout_s))
+        history = History(run.outputs, step, near)
+        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s, _UNBILLED))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
-    return None if verdict is None else hosted.checked(verdict)
+    given, checked = hosted.last_checked
+    return checked if verdict is given else None if verdict is None else hosted.checked(verdict)
 
 
 def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudged | None:
     """The output of a step with its verdict, where rules give one at once. A trace shows the `Verify` that this would save."""
     if run.trace is not None or not run.machine.takes_verdict_with(event.call):
         return None
-    verdict = _instant_verdict(run, step, 0, event.data, {}, run.machine.policies.verifier_timeout_s)
+    verdict = _instant_verdict(run, step, 0, event.data, _NOTHING_NEAR, run.machine.policies.verifier_timeout_s)
     if verdict is None:
         run.needs_verifier = event.data
         return None
@@ -242,6 +244,8 @@ R = TypeVar("R", bound=ActiveRun)
 
 _APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
+_NOTHING_NEAR: Mapping[int, bytes] = {}
+_UNBILLED = Spending()  # instant verdicts make no calls
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 
@@ -495,7 +499,7 @@ class Scheduler(Generic[R]):
     def advance(self) -> None:
         """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
 
-        All runs take each stage together: their permits, their verdicts, their appends. One loop over all stages took a sixth longer.
+        All runs take each stage together: their verdicts, their commits, their appends. One loop over all stages took a sixth longer.
         """
         while self._due or self._verdicts:
             if self._verdicts:
@@ -505,11 +509,12 @@ class Scheduler(Generic[R]):
                 if run.ready is not None or run.is_gone:
                     continue
                 try:
-                    if commands := run.machine.take_commands():
-                        self._act(run, commands)
-                    elif commands is None:
+                    commands = run.machine.take_commands()
+                    if commands is None:
                         run.ready = run.machine.take_ready()
                         (self.on_ending if run.state.finished is not None and run.state.children else self.append)(run)
+                    elif commands:
+                        self._act(run, commands)
                     else:
                         self._rest(run)
                 except Exception as error:  # noqa: BLE001 - an error breaks only its own run
@@ -554,20 +559,20 @@ class Scheduler(Generic[R]):
         self._due[run] = None
         for command in commands:
             kind = type(command)
-            if kind is AcquirePermit:
+            if kind is ReleasePermit:
+                breakers.settle(command.permit, command.outcome)  # type: ignore[union-attr]
+            elif kind is RunStep:
+                if machine.waits_for(command.call):  # type: ignore[union-attr]
+                    self.executor.run_step(run, command)  # type: ignore[arg-type]
+            elif kind is AcquirePermit:
                 now = self.clock()
                 answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
                 if answer is not None:
                     machine.feed(answer, now)
                 else:
                     self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
-            elif kind is RunStep:
-                if machine.waits_for(command.call):  # type: ignore[union-attr]
-                    self.executor.run_step(run, command)  # type: ignore[arg-type]
             elif kind is Verify:
                 self._verify(run, command)  # type: ignore[arg-type]
-            elif kind is ReleasePermit:
-                breakers.settle(command.permit, command.outcome)  # type: ignore[union-attr]
             elif kind is ShutScope:
                 breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
@@ -588,7 +593,10 @@ class Scheduler(Generic[R]):
         data = None if command.output is None or command.previous else command.output.data  # a long output may be in the store only
         if data is run.needs_verifier:
             data = run.needs_verifier = None
-        if data is None or (verdict := _instant_verdict(run, command.step, command.attempt, data, {}, command.timeout_s)) is None:
+        if (
+            data is None
+            or (verdict := _instant_verdict(run, command.step, command.attempt, data, _NOTHING_NEAR, command.timeout_s)) is None
+        ):
             self.executor.verify(run, command)
             return
         if run.trace is not None:
@@ -629,6 +637,7 @@ def _nothing(*_: object) -> None:
 _IN_FLIGHT_MAX = 2
 # A second batch is sent while one is in flight when it has so many appends, or has waited so long; else when the first one returns.
 _GATHER_RUNS, _GATHER_S = 64, 0.02
+_ROUNDS_TO_SEND = 2  # of the event loop, from the start of a batch to its socket
 
 
 class AppendQueue:
@@ -714,6 +723,10 @@ class AppendQueue:
         taken = self._scheduler.take_appends(self._runs_max)
         try:
             answers = await self._answers([entry for _, entry in taken])
+            if self._scheduler.appends and self._in_flight == 1:  # the store works on the next batch while these answers are processed
+                self._start()
+                for _ in range(_ROUNDS_TO_SEND):
+                    await asyncio.sleep(0)
             self._appended(taken, answers)
         finally:
             self._in_flight -= 1

@@ -461,7 +461,7 @@ class StepRunner:
             FREE,
             asked.keys_of,
         )
-        wanted = compiled.pipeline.step_at(step)
+        wanted = compiled.block[step % compiled.plan.width]
         return RunningStep(call, wanted.fn, context, asked.timeout_s, wanted.pure, wanted.samples is not None, recorder, asked.recorded)
 
     def run(

@@ -320,7 +320,8 @@ class PipelineCounter:
             if series is None:
                 series = self._committed[step] = self._meter.series(STEPS_COMMITTED, *self._labels[step])
             series.value += 1
-            self._bill(record.cost)
+            if record.cost.tokens or record.cost.usd:
+                self._bill(record.cost)
             return
         meter, pipeline = self._meter, self._pipeline
         match record:

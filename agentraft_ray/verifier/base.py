@@ -208,15 +208,17 @@ class VerifyInput:
         is_suspect: bool = False,
     ) -> None:
         # Every step makes one, and what a frozen dataclass does by itself takes four times as long.
-        fields = self.__dict__
-        fields["task"] = task
-        fields["step"] = step
-        fields["output"] = output
-        fields["history"] = [] if history is None else history
-        fields["attempt"] = attempt
-        fields["deadline_s"] = deadline_s
-        fields["spending"] = Spending() if spending is None else spending
-        fields["is_suspect"] = is_suspect
+        fields = {
+            "task": task,
+            "step": step,
+            "output": output,
+            "history": [] if history is None else history,
+            "attempt": attempt,
+            "deadline_s": deadline_s,
+            "spending": Spending() if spending is None else spending,
+            "is_suspect": is_suspect,
+        }
+        object.__setattr__(self, "__dict__", fields)
 
     @property
     def says_nothing(self) -> bool:

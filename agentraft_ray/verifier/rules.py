@@ -97,7 +97,6 @@ _BLANK = re.compile(
     r"|\[object Object\]|\bX{4,}\b|(?i:\b(?:dear|hello|hi|hallo|bonjour|hola|ciao) )(?:%s|undefined|None|null|NaN)\b"
     r"|\bNaN (?=[A-Z]{3}\b|[€$%])"
 )
-_BLANK_MARKS = ("{", "[", "<", "XXXX", "%s", "undefined", "None", "null", "NaN")  # few texts have one; a regex would find them slowly
 _CODE = re.compile(r"```|</\w|=>|\{%|;\s*\n|\bdef \w")
 _MARKS = re.compile(r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]")
 _NO_VALUES = frozenset(("null", "undefined", "nan", "nil", "(null)", "<null>", "todo", "tbd"))
@@ -162,7 +161,7 @@ def _failed_head(text: str, goal: str, *, is_all: bool = True) -> str | None:
 def _remnant(text: str, goal: str) -> str | None:
     """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
     found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
-    if found is None and any(map(text.__contains__, _BLANK_MARKS)):
+    if found is None and _may_have_blank(text):
         found = next(
             (
                 one
@@ -175,6 +174,12 @@ def _remnant(text: str, goal: str) -> str | None:
         if found and _CODE.search(text):
             return None
     return f"text with a remnant of a template ({found.group()})" if found and not _ABOUT_TEMPLATES.search(goal) else None
+
+
+def _may_have_blank(text: str) -> bool:
+    """Whether `_BLANK` is worth a search, which is slow; few texts are."""
+    has_bracket = "{" in text or "[" in text or "<" in text
+    return has_bracket or "XXXX" in text or "%s" in text or "undefined" in text or "None" in text or "null" in text or "NaN" in text
 
 
 def _is_error_object(data: Any) -> bool:
