@@ -140,7 +140,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     deployment: str
     cluster: str
     index: int
-    shards: int
+    coordinators: int = msgspec.field(name="shards")  # its name on the wire
     store: StoreSpec
     groups: dict[str, list[str]]
     verifiers: list[str]
@@ -196,7 +196,7 @@ class CoordinatorActor(ControlledActor):
         self.admissions = Admissions(self.pending_runs, self.owner)
         self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
         self.failover = Failover(
-            self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.shards, self._disown, self.lease.is_late,
+            self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.coordinators, self._disown, self.lease.is_late,
             spec.limits.lease_ttl_s, self.timings.others_poll_s,
         )  # fmt: skip
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}

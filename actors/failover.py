@@ -24,7 +24,7 @@ _OTHERS_WATCHED_S = 60.0  # or two leases, if these last longer: by then the lea
 
 
 class Failover:
-    """Failover for coordinator `index` of `shards` in a deployment: records its owner in the store, and finds runs without an owner.
+    """Failover for coordinator `index` of `coordinators` in a deployment: records its owner in the store, and finds runs without an owner.
 
     `disown` makes the workers drop the requests of a lost coordinator, before its runs are taken over. `is_late` = whether this
     coordinator's own lease is late: then the store may be unreachable, and other leases prove nothing. `lease_ttl_s` = how long leases
@@ -40,7 +40,7 @@ class Failover:
         deployment: str,
         cluster: str,
         index: int,
-        shards: int,
+        coordinators: int,
         disown: Callable[[int], Awaitable[None]],
         is_late: Callable[[], bool],
         lease_ttl_s: float,
@@ -53,7 +53,7 @@ class Failover:
         self._deployment = deployment
         self._cluster = cluster
         self._index = index
-        self._shards = shards
+        self._coordinators = coordinators
         self._lease_ttl_s = lease_ttl_s
         self._poll_s = poll_s
         self._former = ""
@@ -103,7 +103,7 @@ class Failover:
                 if not isinstance(meta, RunMeta) or meta.status == "finished":
                     continue
                 owner = meta.token.owner
-                if shard_of(run_id, self._shards) != index and not owner.startswith(its_own):
+                if shard_of(run_id, self._coordinators) != index and not owner.startswith(its_own):
                     continue
                 if not anybodys and owner and not self._is_of_this_cluster(owner):
                     continue
@@ -149,7 +149,7 @@ class Failover:
                 await self._follow_other_clusters()
             except StoreError as error:
                 _log.debug("the leases of other clusters cannot be checked now: %s", error)
-            for index in range(self._shards):
+            for index in range(self._coordinators):
                 if index == self._index:
                     continue
                 try:

@@ -38,7 +38,8 @@ class ClusterClient:
 
     def __init__(self, spec: CoordinatorSettings) -> None:
         self.name = spec.deployment
-        self.shards = spec.shards
+        self.coordinators = spec.coordinators
+        self.shards = spec.coordinators  # the old name
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # nor being closed
         self._spec = spec
@@ -46,7 +47,7 @@ class ClusterClient:
         self._cipher: Cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self._store = self._new_store()
         self._coordinator_clients = [
-            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.shards)
+            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.coordinators)
         ]
 
     async def begin(
@@ -126,7 +127,7 @@ class ClusterClient:
         return result if isinstance(error, StoreError) else replace(result, status="failed", waiting_for=())
 
     def _client_for(self, run_id: str) -> CoordinatorClient:
-        return self._coordinator_clients[names.shard_of(run_id, self.shards)]
+        return self._coordinator_clients[names.shard_of(run_id, self.coordinators)]
 
     def new_store(self) -> ClusterStore:
         """A store object for another event loop; the caller opens and closes it there."""

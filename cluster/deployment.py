@@ -291,7 +291,7 @@ def coordinator_settings(settings: ClusterSettings) -> CoordinatorSettings:
         settings.name,
         secrets.token_hex(4),
         0,
-        settings.shards,
+        settings.coordinators,
         store_spec_of(settings, limits),
         {"": [names.worker(settings.name, "", number) for number in range(settings.worker_count)]},
         [names.verifier(settings.name, number) for number in range(settings.verifier_count)],
@@ -312,7 +312,7 @@ class Deployment:
         self._settings = settings
         self._spec = spec
         self._actor_factory = RayActorFactory()
-        coordinators = [names.coordinator(settings.name, index) for index in range(spec.shards)]
+        coordinators = [names.coordinator(settings.name, index) for index in range(spec.coordinators)]
         self._groups = Groups(
             settings.name, spec.groups[""], coordinators, self,
             count_min=settings.group_workers, count_max=settings.group_count_max, idle_s=settings.group_idle_s,
@@ -382,7 +382,7 @@ class Deployment:
 
     async def tell(self, groups: Mapping[str, list[str]]) -> bool:
         """See `ActorOperations.tell`."""
-        return all(await asyncio.gather(*(self._configure(index, groups) for index in range(self._spec.shards))))
+        return all(await asyncio.gather(*(self._configure(index, groups) for index in range(self._spec.coordinators))))
 
     # --- what `EngineActors` has done -------------------------------------------------------------------------------------------
 
@@ -416,7 +416,7 @@ class Deployment:
         for watch in self._watches:
             watch.cancel()
         await asyncio.gather(*self._watches, return_exceptions=True)
-        await asyncio.gather(*(self._drain(index) for index in range(self._spec.shards)))
+        await asyncio.gather(*(self._drain(index) for index in range(self._spec.coordinators)))
         actors = list(self._actor_factory.places)
         pongs = await asyncio.gather(*(self._actor_factory.ping(name) for name in actors))
         silent = [name for name, pong in zip(actors, pongs, strict=True) if pong is None]
@@ -468,7 +468,7 @@ class Deployment:
         # Those that come first are spread best. Verifiers matter more, but workers must not lose their room to them.
         verifiers_first = len(verifiers) > 1 and ray_session.may_place_verifiers_first(settings)
         children += verifiers + workers if verifiers_first else workers + verifiers
-        for index in range(spec.shards):
+        for index in range(spec.coordinators):
             args = partial(self._coordinator_args, index)
             children.append(self._child(names.coordinator(name, index), Placement("coordinator", args, node_id=here)))
         return children

@@ -86,6 +86,6 @@ def demands_of(group: str) -> Demands:
     return Demands(amounts.pop("CPU", 0.0), amounts.pop("GPU", 0.0), amounts, isolate)
 
 
-def shard_of(run_id: str, shards: int) -> int:
+def shard_of(run_id: str, coordinators: int) -> int:
     """The number of the coordinator that a run belongs to."""
-    return zlib.crc32(run_id.encode()) % shards
+    return zlib.crc32(run_id.encode()) % coordinators

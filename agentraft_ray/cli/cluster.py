@@ -41,7 +41,8 @@ def cluster() -> None:
 @cluster.command()
 @click.option("--name", help="Of the deployment (default: as configured); several can share a Ray cluster.")
 @click.option("--workers", type=click.IntRange(1), help="Workers for steps that ask for no resources.")
-@click.option("--shards", type=click.IntRange(1), help="Coordinators.")
+@click.option("--coordinators", type=click.IntRange(1), help="Coordinators; runs are spread over them by their ids.")
+@click.option("--shards", type=click.IntRange(1), hidden=True)  # the old name of --coordinators
 @click.option(
     "--resume-all", is_flag=True, default=None, help="Resume every unfinished run of the store, except those that wait for a person."
 )
@@ -51,6 +52,7 @@ def cluster() -> None:
 def up(
     name: str | None,
     workers: int | None,
+    coordinators: int | None,
     shards: int | None,
     resume_all: bool | None,
     detach: bool,
@@ -66,7 +68,7 @@ def up(
       agentraft cluster up --detach --workers 4 --resume-all
       RAY_ADDRESS=head:6379 agentraft cluster up --store redis://db:6379/0
     """
-    given = {"name": name, "workers": workers, "shards": shards, "resume_all": resume_all}
+    given = {"name": name, "workers": workers, "coordinators": coordinators or shards, "resume_all": resume_all}
     settings: dict[str, Any] = {one: getattr(place, one) for one in place.model_fields_set}
     settings |= {one: value for one, value in given.items() if value is not None}
     chosen = name or place.name
@@ -82,7 +84,8 @@ def up(
         reached = {"address": ray_session.address(), "auth_mode": ray_session.auth_mode()}
         note({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
         if printer.as_json:
-            printer.document({"name": launched.name, "shards": launched.shards, "pid": os.getpid()})
+            sizes = {"coordinators": launched.coordinators, "shards": launched.coordinators}  # programs may read the old key
+            printer.document({"name": launched.name, **sizes, "pid": os.getpid()})
         else:
             printer.line(f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), Ctrl-C drains and ends it")
         sys.stdout.flush()

@@ -61,7 +61,7 @@ def config() -> None:
 def show(sources: bool, file: str | None, printer: Printer) -> None:
     """Show every setting of the store, the cluster and the server. Secrets are shown as stars.
 
-    Options win over environment variables (AGENTRAFT_SHARDS, AGENTRAFT_SERVE_PORT), those over agentraft.toml (or the file that
+    Options win over environment variables (AGENTRAFT_WORKERS, AGENTRAFT_SERVE_PORT), those over agentraft.toml (or the file that
     AGENTRAFT_CONFIG names), that over [tool.agentraft] in pyproject.toml.
 
     \b
@@ -69,7 +69,7 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
       agentraft config show --sources
       agentraft config show --json | jq .serve.port
     """
-    from agentraft_ray.cluster.settings import explain  # noqa: PLC0415
+    from agentraft_ray.cluster.settings import ClusterSettings, explain  # noqa: PLC0415
     from agentraft_ray.cluster.stores import explain_here  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
@@ -78,7 +78,10 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
     found = {"store and cluster": explain_here(), "serve": explain(ServeSettings)}
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
-        printer.document({names[title]: {one.name: _displayed(one, sources) for one in settings} for title, settings in found.items()})
+        document = {names[title]: {one.name: _displayed(one, sources) for one in settings} for title, settings in found.items()}
+        for table, renamed in (("cluster", ClusterSettings.renamed), ("serve", ServeSettings.renamed)):
+            document[table] |= {old: document[table][name] for old, name in renamed.items()}  # programs may read the old keys
+        printer.document(document)
         return
     for title, settings in found.items():
         printer.line(f"[{title}]")

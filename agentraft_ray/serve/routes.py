@@ -470,10 +470,16 @@ async def follow_run(
     return _streamed(services, services.ledger.follow(run_id, known), _event_frame)
 
 
-@stream_router.get("/pulse", response_class=Response, responses={**_stream("beat"), **problems()})
+@stream_router.get("/changes", response_class=Response, responses={**_stream("update"), **problems()})
 async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Response:
-    """The change feed of the store: each `beat` event lists the runs that changed. After a gap, or if `is_partial`, list again."""
+    """The change feed of the store: each `update` event lists the runs that changed. After a gap, or if `is_partial`, list again."""
     return _streamed(services, services.ledger.change_feed.updates(), _update_frame)
+
+
+@stream_router.get("/pulse", response_class=Response, include_in_schema=False)
+async def follow_changes_by_old_name(services: Serving, _: Reader, __: Streaming) -> Response:
+    """The old route of the change feed. Its events keep their old name."""
+    return _streamed(services, services.ledger.change_feed.updates(), lambda update: _update_frame(update, "beat"))
 
 
 def _streamed(services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]) -> Response:
@@ -485,6 +491,6 @@ def _event_frame(event: Event) -> bytes:
     return frame(event.type.value, event.to_dict(), event.id)
 
 
-def _update_frame(update: FeedUpdate) -> bytes:
+def _update_frame(update: FeedUpdate, event: str = "update") -> bytes:
     data = {name: getattr(update, name) for name in FeedUpdate.__dataclass_fields__}
-    return frame("beat", data)
+    return frame(event, data)

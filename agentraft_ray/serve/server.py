@@ -65,7 +65,7 @@ class Server(uvicorn.Server):
         """Begin to accept connections on the sockets."""
         await super().startup([])
         settings = self._services.settings
-        self._connections = Connections(self.server_state, room_for(settings.connections_max), settings.patience_s, self._connection)
+        self._connections = Connections(self.server_state, room_for(settings.connections_max), settings.client_timeout_s, self._connection)
         self._accepting = [asyncio.create_task(self._connections.accept(one), name="accepting connections") for one in sockets or ()]
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -77,7 +77,7 @@ class Server(uvicorn.Server):
         await super().shutdown(sockets)
 
     def _connection(self, waiting: Waiting) -> Connection:
-        client_timeout_s = self._services.settings.patience_s
+        client_timeout_s = self._services.settings.client_timeout_s
         return Connection(waiting, client_timeout_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
 
     def stop(self) -> None:

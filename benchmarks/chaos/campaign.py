@@ -4,7 +4,7 @@ What goes wrong, and in which order, is a function of the seed alone. How far th
 so the same seed gives the same plan, not the same interleaving. A fault counts only if it hit work in flight (of a run that had not ended):
 
 - "worker", "verifier" (SIGKILL): an execution, or a verdict, was in flight in that very process;
-- "coordinator" (SIGKILL): an execution or a verdict for a run of that shard was in flight;
+- "coordinator" (SIGKILL): an execution or a verdict for a run of that coordinator was in flight;
 - "store" (SIGKILL of the store actor), "breaker" (SIGKILL), "server" (SIGKILL of the store server), "stall" (SIGSTOP of the store server
   for longer than the client's time-out of 5 s, then SIGCONT), "flush" (SCRIPT FLUSH): an execution or a verdict was in flight anywhere;
 - "zombie" (SIGSTOP of a coordinator until another one has claimed one of its runs, then SIGCONT): as "coordinator", and such a
@@ -44,7 +44,7 @@ from agentraft_ray.protocol.records import AttemptFailed, Record, RolledBack, Ru
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import FailureCause
-from benchmarks.chaos.strikes import SHARDS, WORKERS, Fault, Strike, Striker, Watch
+from benchmarks.chaos.strikes import COORDINATORS, WORKERS, Fault, Strike, Striker, Watch
 from benchmarks.chaos.work import BEGAN, GOAL, JUDGED, PIPELINE, TROUBLE, TROUBLES, Line, Tally, expected_values, inputs_of, read_all
 from benchmarks.terminal import paragraph
 
@@ -345,8 +345,9 @@ class _Campaign:
         """Strike until there were enough faults and runs, and let every run end; the logs are not judged yet."""
         started = time.monotonic()
         with Cluster.launch(
-            name="chaos", shards=SHARDS, workers=WORKERS, worker_cpus=0.5, verifiers=self.found.verifiers, directory=self.server.directory,
-            num_cpus=4, lease_ttl_s=_LEASE_TTL_S, hung_s=60.0, worker_hung_s=120.0, restarts_max=1_000_000, log_to_driver=False,
+            name="chaos", coordinators=COORDINATORS, workers=WORKERS, worker_cpus=0.5, verifiers=self.found.verifiers,
+            directory=self.server.directory, num_cpus=4, log_to_driver=False,
+            lease_ttl_s=_LEASE_TTL_S, hung_s=60.0, worker_hung_s=120.0, restarts_max=1_000_000,
         ) as cluster:  # fmt: skip
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()

@@ -34,7 +34,7 @@ __all__ = ["COOLDOWN_S", "FRAGILE", "JUDGE", "SPREAD_S", "STEADY", "Played", "ex
 CONVERT = "convert"
 CONVERT_S = 0.05
 THRESHOLD, COOLDOWN_S = 5, 1.0
-SPREAD_S = 2.0  # so long after the opening every shard has heard of it, and what was in flight has come back
+SPREAD_S = 2.0  # so long after the opening every coordinator has heard of it, and what was in flight has come back
 
 _NAME = "cascade"
 _MAX_RETRIES = 8  # a run may be the probe several times while the step is broken, and is to finish all the same
@@ -115,7 +115,7 @@ def play(directory: Path, *, runs: int, broken_s: float, tell: Callable[[str], N
     tally.mkdir(parents=True)
     found = Played(runs)
     with Cluster.launch(
-        name=_NAME, shards=2, workers=2, worker_cpus=0.5, verifiers=1, directory=directory / "data", num_cpus=4, log_to_driver=False,
+        name=_NAME, coordinators=2, workers=2, worker_cpus=0.5, verifiers=1, directory=directory / "data", num_cpus=4, log_to_driver=False,
     ) as cluster:  # fmt: skip
         over = threading.Event()
         steady = threading.Thread(target=_run_steady, args=(cluster, tally, over, found), name="steady", daemon=True)

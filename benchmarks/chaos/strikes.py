@@ -23,9 +23,9 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
 from benchmarks.chaos.work import Tally
 
-__all__ = ["SHARDS", "STALL_S", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
+__all__ = ["COORDINATORS", "STALL_S", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]
 
-SHARDS, WORKERS = 2, 2
+COORDINATORS, WORKERS = 2, 2
 STALL_S = 6.0  # the client gives a call 5 s
 
 _FLIGHT_S = 3.0  # how long work in flight is waited for; a process without any is struck all the same, and it does not count
@@ -97,7 +97,7 @@ class Striker:
     async def settle(self) -> None:
         """Wait until every actor answers and the server runs. Raises TimeoutError if one of them does not come back."""
         everybody = [names.store(self._deployment), names.breaker(self._deployment)]
-        everybody += [names.coordinator(self._deployment, index) for index in range(SHARDS)]
+        everybody += [names.coordinator(self._deployment, index) for index in range(COORDINATORS)]
         everybody += [names.worker(self._deployment, "", index) for index in range(WORKERS)]
         everybody += [names.verifier(self._deployment, index) for index in range(self._verifiers)]
         for name in everybody:
@@ -118,7 +118,7 @@ class Striker:
         return await self._recovered(strike, self._tally.open_at(pid) & self._live())
 
     async def _kill_coordinator(self, fault: Fault) -> Strike:
-        index = int(fault.victim * SHARDS)
+        index = int(fault.victim * COORDINATORS)
         name = names.coordinator(self._deployment, index)
         pid = await self._pid(name)
         await self._until(lambda: bool(self._of_coordinator(index)))
@@ -153,7 +153,7 @@ class Striker:
 
     async def _stop_coordinator(self, fault: Fault) -> Strike:
         """Stop one until another one has taken over, then let it wake up as the zombie that it is."""
-        index = int(fault.victim * SHARDS)
+        index = int(fault.victim * COORDINATORS)
         name = names.coordinator(self._deployment, index)
         pid = await self._pid(name)
         await self._until(lambda: bool(self._of_coordinator(index)))

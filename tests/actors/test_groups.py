@@ -293,7 +293,7 @@ async def test_whether_all_coordinators_have_heard_is_known(monkeypatch: pytest.
                 raise PeerLost("it is away", peer=self.name)
 
     monkeypatch.setattr(ray_calls, "RayPeer", Coordinator)
-    settings = settings_of(name="d", shards=2, workers=1, control_here=False, metrics=False)
+    settings = settings_of(name="d", coordinators=2, workers=1, control_here=False, metrics=False)
     deployed = Deployment(settings, coordinator_settings(settings))
     assert not await deployed.tell({})
     lost.clear()

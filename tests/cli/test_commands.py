@@ -482,10 +482,13 @@ def test_the_bench_measures_this_store(agentraft: Agentraft) -> None:
 
 
 def test_settings_are_shown_with_their_sources(agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("AGENTRAFT_SHARDS", "3")
+    monkeypatch.setenv("AGENTRAFT_COORDINATORS", "3")
     monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", "c2VjcmV0")
     found = agentraft("config", "show", "--sources", "--json").document
-    assert (found["cluster"]["shards"]["value"], found["cluster"]["shards"]["source"]) == (3, "environment AGENTRAFT_SHARDS")
+    assert (found["cluster"]["coordinators"]["value"], found["cluster"]["coordinators"]["source"]) == (
+        3,
+        "environment AGENTRAFT_COORDINATORS",
+    )
     assert found["cluster"]["encryption_key"]["value"] == "********"
     assert found["serve"]["pipelines"]["source"] == "agentraft.toml"
     assert found["serve"]["pipelines"]["value"]["memo"]["path"] == "pipeline:pipeline"

@@ -129,7 +129,7 @@ def cluster(request: pytest.FixtureRequest, nodes: Any) -> Any:
 def _deployment() -> Iterator[Cluster]:
     place = Path(tempfile.mkdtemp(prefix="ars", dir="/tmp"))  # short, for the store's unix socket
     try:
-        with Cluster.launch(directory=place, workers=2, worker_cpus=0.25, shards=2, num_cpus=None) as found:
+        with Cluster.launch(directory=place, workers=2, worker_cpus=0.25, coordinators=2, num_cpus=None) as found:
             yield found
     finally:
         _remove(place)

@@ -123,20 +123,20 @@ def test_a_deployment_that_is_not_there_is_named_with_those_that_are(cluster: Cl
 def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("AGENTRAFT_WORKERS", "3")
-    (tmp_path / "agentraft.toml").write_text("workers = 4\nshards = 4\n")
-    (tmp_path / "pyproject.toml").write_text("[tool.agentraft]\nworkers = 5\nshards = 5\nverifiers = 5\n")
-    assert (settings_of(workers=2).workers, settings_of().workers, settings_of().shards, settings_of().verifiers) == (2, 3, 4, 5)
+    (tmp_path / "agentraft.toml").write_text("workers = 4\ncoordinators = 4\n")
+    (tmp_path / "pyproject.toml").write_text("[tool.agentraft]\nworkers = 5\ncoordinators = 5\nverifiers = 5\n")
+    assert (settings_of(workers=2).workers, settings_of().workers, settings_of().coordinators, settings_of().verifiers) == (2, 3, 4, 5)
     other = tmp_path / "other.toml"
-    other.write_text("shards = 6\n")
+    other.write_text("coordinators = 6\n")
     monkeypatch.setenv("AGENTRAFT_CONFIG", str(other))
-    assert settings_of().shards == 6
+    assert settings_of().coordinators == 6
 
 
 @pytest.mark.parametrize(
     ("bad", "words"),
     [
         ({"workers": 0}, "workers: .*got 0"),
-        ({"shards": "many"}, "shards: .*got 'many'"),
+        ({"coordinators": "many"}, "coordinators: .*got 'many'"),
         ({"colour": "red"}, "colour: .*got 'red'"),
         ({"durability": "maybe", "name": "odd"}, "maybe"),
         ({"store": "ftp://nowhere", "name": "odd"}, "ftp://nowhere"),
@@ -152,7 +152,11 @@ def test_settings_that_cannot_be_are_named(cluster: Cluster, tmp_path: Path, bad
 
 @pytest.mark.parametrize(
     ("place", "text"),
-    [("agentraft.toml", "workers = 0\n"), ("agentraft.toml", "workers = = 3\n"), ("pyproject.toml", "[tool.agentraft]\nshards = 'x'\n")],
+    [
+        ("agentraft.toml", "workers = 0\n"),
+        ("agentraft.toml", "workers = = 3\n"),
+        ("pyproject.toml", "[tool.agentraft]\ncoordinators = 'x'\n"),
+    ],
 )
 def test_a_bad_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, text: str) -> None:
     monkeypatch.chdir(tmp_path)

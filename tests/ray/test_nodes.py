@@ -75,7 +75,7 @@ def test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_wit
 ) -> None:
     """Several nodes of one machine may share the embedded store. And a step that asks for a GPU runs on the node that has one."""
     here, there = nodes.head_node, add_node(num_cpus=4, num_gpus=1)
-    with Cluster.launch(name="here", shards=4, directory=short_directory, workers=4, worker_cpus=0.1) as cluster:
+    with Cluster.launch(name="here", coordinators=4, directory=short_directory, workers=4, worker_cpus=0.1) as cluster:
         places: dict[str, Counter[int]] = defaultdict(Counter)
         node_of = {actor["Pid"]: actor["Address"]["NodeID"] for actor in ray._private.state.actors(actor_state_name="ALIVE").values()}
         for name, figures in cluster.stats().items():
@@ -114,8 +114,8 @@ def test_a_coordinator_that_comes_back_knows_the_groups_that_were_added(
 ) -> None:
     add_node(resources={"accelerator": 1})
     assert next(iter(cluster.map(ON_ACCELERATOR, [Task("before")]))).success
-    for shard in range(2):
-        os.kill(int(cluster.stats()[f"default/coordinator/{shard}"]["pid"]), signal.SIGKILL)
+    for index in range(2):
+        os.kill(int(cluster.stats()[f"default/coordinator/{index}"]["pid"]), signal.SIGKILL)
     results = list(cluster.map(ON_ACCELERATOR, [Task(f"after {number}") for number in range(6)]))
     assert {result.output for result in results} == nodes_with("accelerator")
 

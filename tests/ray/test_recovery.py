@@ -30,7 +30,7 @@ def hardy(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
 
     place = tempfile.mkdtemp(prefix="ark", dir="/tmp")
     with Cluster.launch(
-        name="hardy", directory=place, workers=2, worker_cpus=0.25, verifiers=1, shards=2, lease_ttl_s=3.0, restarts_max=50
+        name="hardy", directory=place, workers=2, worker_cpus=0.25, verifiers=1, coordinators=2, lease_ttl_s=3.0, restarts_max=50
     ) as found:
         yield found
     shutil.rmtree(place, ignore_errors=True)

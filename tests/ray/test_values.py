@@ -45,7 +45,7 @@ def test_classes_that_no_process_can_import_come_back_and_what_does_not_fit_is_r
         return request.step.name == "tell" or request.output.total == 7
 
     steps = [Step("extract", extract), Step("tell", tell)]
-    for verifier in (RulesVerifier(), CallableVerifier(is_right)):  # judged by the shard, and by an actor for verifiers
+    for verifier in (RulesVerifier(), CallableVerifier(is_right)):  # judged by the coordinator, and by an actor for verifiers
         result = wrap(Pipeline(steps, "invoices"), verifier=verifier, cluster=cluster).run_sync(Task("Pay", {"due": DUE}))
         assert result.output == ["Invoice", Decimal(7), DUE, Decimal("1.10")], result.error
         assert result.output[2].tzinfo == DUE.tzinfo

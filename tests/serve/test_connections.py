@@ -129,14 +129,14 @@ def _silent(url: httpx.URL, number: int) -> Iterator[None]:
 
 
 async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
-    async with served(patience_s=0.3) as server:
+    async with served(client_timeout_s=0.3) as server:
         for sent in (b"", b"GET / HTT", b"GET / HTTP/1.1\r\nHost: localhost\r\n", b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\nGET /"):
             reader, writer = await _raw(server, sent)
             async with asyncio.timeout(10):
                 await reader.read()
             writer.close()
         reader, writer = await _raw(server, b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
-        await asyncio.sleep(1)  # longer than that patience: who has had an answer may keep the connection for his next request
+        await asyncio.sleep(1)  # longer than that timeout: a client that got an answer may keep the connection for its next request
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         async with asyncio.timeout(10):
             assert (await reader.read()).count(b"200 OK") == 2
@@ -144,7 +144,7 @@ async def test_who_does_not_send_a_whole_request_is_disconnected() -> None:
 
 
 async def test_who_does_not_read_the_answers_is_disconnected() -> None:
-    async with served(patience_s=0.3) as server:
+    async with served(client_timeout_s=0.3) as server:
         await server.submit("odd", run_id="r")
         await server.status("r", "waiting")
         path, place = "/v1/runs/r/output?step=pay", urlsplit(server.url)

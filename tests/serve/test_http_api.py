@@ -402,35 +402,43 @@ async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room() -
         async with server.client.stream("GET", "/v1/runs/r/events") as answer:
             lines = answer.aiter_lines()  # kept: with it goes the connection
             await anext(lines)
-            refused(await server.client.get("/v1/pulse"), 503, "store-unavailable")
+            refused(await server.client.get("/v1/changes"), 503, "store-unavailable")
         async with asyncio.timeout(10):
             while server.services.streams.taken:
                 await asyncio.sleep(0.01)
-        async with server.client.stream("GET", "/v1/pulse") as answer:
+        async with server.client.stream("GET", "/v1/changes") as answer:
             assert answer.status_code == 200
 
 
 async def test_one_client_cannot_take_all_streams() -> None:
     async with served(tokens=TOKENS, token=BOSS, streams_max=7) as server, AsyncExitStack() as streams:
         taken = 0
-        while (answer := await streams.enter_async_context(server.client.stream("GET", "/v1/pulse"))).status_code == 200:
+        while (answer := await streams.enter_async_context(server.client.stream("GET", "/v1/changes"))).status_code == 200:
             taken += 1
         await answer.aread()
         assert "kept for others" in refused(answer, 429, "too-many")
         assert taken == 4
-        async with server.client.stream("GET", "/v1/pulse", headers={"Authorization": f"Bearer {READER}"}) as answer:
+        async with server.client.stream("GET", "/v1/changes", headers={"Authorization": f"Bearer {READER}"}) as answer:
             assert answer.status_code == 200
 
 
+@pytest.mark.parametrize(("path", "event"), [("/v1/changes", "update"), ("/v1/pulse", "beat")])
+async def test_the_change_feed_also_answers_at_its_old_route(path: str, event: str) -> None:
+    async with served() as server, server.client.stream("GET", path) as answer:
+        first = await anext(frames_of(answer))
+        assert (first["event"], first["data"]["is_partial"]) == (event, True)
+        assert "/v1/pulse" not in (await server.client.get("/v1/openapi.json")).json()["paths"]
+
+
 async def test_the_change_feed_lists_the_runs_that_changed() -> None:
-    async with served() as server, server.client.stream("GET", "/v1/pulse") as answer:
-        beats = frames_of(answer)
-        assert (await anext(beats))["data"]["is_partial"] is True
+    async with served() as server, server.client.stream("GET", "/v1/changes") as answer:
+        updates = frames_of(answer)
+        assert (await anext(updates))["data"]["is_partial"] is True
         await server.submit("shaky", run_id="r")
         ended: list[Any] = []
         async with asyncio.timeout(10):
-            async for beat in beats:
-                ended += [change for change in beat["data"]["changed"] if change[1] == "succeeded"]
+            async for update in updates:
+                ended += [change for change in update["data"]["changed"] if change[1] == "succeeded"]
                 if ended:
                     break
         assert ended == [["r", "succeeded", 6]]
@@ -446,7 +454,7 @@ async def test_the_change_feed_lists_the_runs_that_changed() -> None:
 async def test_requests_without_a_token_or_with_a_wrong_one_get_nothing() -> None:
     async with served(tokens=TOKENS, token=BOSS) as server:
         await server.submit("memo", run_id="r")
-        paths = ["/v1/runs", "/v1/runs/r", "/v1/runs/r/events", "/v1/pulse", "/v1/me", "/v1/openapi.json", "/v1/nothing"]
+        paths = ["/v1/runs", "/v1/runs/r", "/v1/runs/r/events", "/v1/changes", "/v1/me", "/v1/openapi.json", "/v1/nothing"]
         for header in (None, "Bearer wrong", "Bearer", "Basic abc", f"Bearer {BOSS}x", BOSS, "Bearer " + "x" * 5_000):
             async with httpx.AsyncClient(base_url=server.url) as stranger:
                 headers = {} if header is None else {"Authorization": header}
@@ -743,7 +751,7 @@ async def test_pages_and_answers_carry_their_protection() -> None:
 def test_settings_of_a_server_are_checked(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "agentraft.toml").write_text(
-        f'shards = 2\n[serve]\nport = 9000\n[serve.pipelines]\nmemo = "{HERE}:memo"\nother = {{path = "{HERE}:quick", max_retries = 1}}\n'
+        f'workers = 2\n[serve]\nport = 9000\n[serve.pipelines]\nmemo = "{HERE}:memo"\nother = {{path = "{HERE}:quick", max_retries = 1}}\n'
     )
     settings = made(ServeSettings)
     assert settings.port == 9000

@@ -29,7 +29,7 @@ _WORDS = (
     *("--phases", "examples,coverage,fuzzing"),
     *("--max-examples", "3"),
     *("--seed", "1"),
-    *("--exclude-path", "/v1/pulse"),  # it never ends
+    *("--exclude-path", "/v1/changes"),  # it never ends
     *("--request-timeout", "30"),
     *("--generation-database", "none"),
     *("--suppress-health-check", "all"),

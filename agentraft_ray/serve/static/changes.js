@@ -17,11 +17,11 @@ export function onUpdate(listener) {
 export function start(state) {
   stop();
   aborter = new AbortController();
-  follow("/v1/pulse", {
+  follow("/v1/changes", {
     signal: aborter.signal,
     state,
     take({ event, data }) {
-      if (event !== "beat") return;
+      if (event !== "update") return;
       last = data;
       history.push(data.records_per_s);
       if (history.length > HISTORY_MAX) history.shift();
