@@ -184,7 +184,8 @@ class VerifierActor(LongPollActor):
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
-        speculative = follow(compiled.plan, command.step, data, command.ahead, near) if command.ahead else []  # type: ignore[arg-type]
+        payloads = command.speculative
+        speculative = follow(compiled.plan, command.step, data, payloads, near) if payloads else []  # type: ignore[arg-type]
         make, checked = partial(_input, ask, compiled, outputs, task, near), partial(_checked, compiled)  # type: ignore[arg-type]
         first, is_suspect = (command.step, command.attempt, data), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):

@@ -175,13 +175,13 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class VerdictReturned(_Event, frozen=True):
     """A verdict; None answers a request for a second opinion if there is no other mechanism.
 
-    `seconds` as in `Verdict`; `ahead` = verdicts about the first of the speculative outputs after it, in order.
+    `seconds` as in `Verdict`; `speculative` = verdicts about the first of the speculative outputs after it, in order.
     """
 
     call: Call
     result: VerificationResult | None
     seconds: float = 0.0
-    ahead: tuple[Verdict, ...] = ()
+    speculative: tuple[Verdict, ...] = ()
 
     @property
     def verdict(self) -> Verdict:
@@ -191,7 +191,7 @@ class VerdictReturned(_Event, frozen=True):
     @property
     def cost(self) -> Cost:
         """What all of them cost."""
-        return sum((verdict.cost for verdict in self.ahead), self.verdict.cost)
+        return sum((verdict.cost for verdict in self.speculative), self.verdict.cost)
 
 
 class PermitGranted(_Event, frozen=True):
@@ -246,7 +246,7 @@ AnyEvent = (
 class RunStep(_Event, frozen=True):
     """Run a step function. `fresh_worker` = alone in a new worker, since two have been lost with it.
 
-    With `ahead`, the worker may continue with so many of the steps that follow, each based on its candidate for the output before it, and
+    With `speculate`, the worker may continue with so many of the next steps, each based on its candidate for the output before it, and
     counts the votes of each step itself; under a budget with no more samples than a majority takes, because more are not reserved. It may
     also do less: what it does not answer for is asked again. `keys_of` = the run whose idempotency keys it has, "" for its own. `recorded`
     = the inner calls whose results it gets from the log: their ids and positions.
@@ -260,7 +260,7 @@ class RunStep(_Event, frozen=True):
     hint: str | None
     timeout_s: float | None
     fresh_worker: bool
-    ahead: int | None = None
+    speculate: int | None = None
     keys_of: str = ""
     recorded: tuple[tuple[bytes, int], ...] = ()
 
@@ -270,7 +270,7 @@ class Verify(_Event, frozen=True):
 
     `previous` = the verifier that a second opinion must differ from, "" for a first verdict; for a suspect it is the one in the commit's
     certificate, and where there is no other mechanism the same one judges again. `allowance` = what the verdict may cost under the run's
-    budget, None without one. `ahead` = outputs of the speculative steps after it, in order, each made from the one before: they may be
+    budget, None without one. `speculative` = outputs of the steps after it, in order, each made from the one before: they may be
     judged as well, within the same allowance.
     """
 
@@ -282,7 +282,7 @@ class Verify(_Event, frozen=True):
     previous: str
     timeout_s: float
     allowance: Allowance | None = None
-    ahead: tuple[Payload, ...] = ()
+    speculative: tuple[Payload, ...] = ()
 
 
 class CallStands(_Event, frozen=True):

@@ -100,7 +100,7 @@ def note_verdicts(attempt: Attempt, event: VerdictReturned) -> None:
     all the others is requested again when its turn comes."""
     for one in attempt.speculation:
         one.is_cost_pending = False
-    for one, verdict in zip(attempt.speculation, event.ahead, strict=False):
+    for one, verdict in zip(attempt.speculation, event.speculative, strict=False):
         if verdict.result is not None and verdict.result.short_of:
             one.cost = one.cost + verdict.cost
         else:

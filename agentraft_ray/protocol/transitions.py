@@ -235,10 +235,10 @@ def _send_with_speculation(run: Run, attempt: Attempt) -> None:
     attempt.due = None
     if spec.timeout_s is not None and not run.policies.host_times_steps:
         attempt.due = run.now + spec.timeout_s + sum(run.plan.step(one.step).timeout_s or 0.0 for one in attempt.speculation)
-    _run_step(run, attempt, 0, ahead=len(attempt.speculation))
+    _run_step(run, attempt, 0, speculate=len(attempt.speculation))
 
 
-def _run_step(run: Run, attempt: Attempt, sample: int, *, fresh_worker: bool = False, ahead: int | None = None) -> None:
+def _run_step(run: Run, attempt: Attempt, sample: int, *, fresh_worker: bool = False, speculate: int | None = None) -> None:
     attempt.phase = RUNNING
     calls = run.state.calls
     run.command(
@@ -251,7 +251,7 @@ def _run_step(run: Run, attempt: Attempt, sample: int, *, fresh_worker: bool = F
             attempt.hint,
             attempt.spec.timeout_s,
             fresh_worker,
-            ahead,
+            speculate,
             run.state.keys_of,
             tuple(calls[attempt.step].items()) if attempt.step in calls else (),
         )

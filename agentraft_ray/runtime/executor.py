@@ -295,7 +295,7 @@ class LocalExecutor:
         event = running.returned(await work)
         if run.hosted.counter is not None:
             steps = chain((command.step,), run.state.plan.followers(command.step))
-            for step, verdict in zip(steps, (event.verdict, *event.ahead), strict=False):
+            for step, verdict in zip(steps, (event.verdict, *event.speculative), strict=False):
                 run.hosted.counter.took(step, verdict.seconds)
         return event
 

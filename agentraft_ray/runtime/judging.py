@@ -160,7 +160,7 @@ async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, sp
             spending=spending,
         )
 
-    following = follow(outputs.state.plan, command.step, data, command.ahead, near) if command.ahead else []
+    following = follow(outputs.state.plan, command.step, data, command.speculative, near) if command.speculative else []
     first, is_suspect = (command.step, command.attempt, data), command.output is None
     return await opinions(hosted.compiled, request, previous, hosted.checked, first, following, spending, is_suspect=is_suspect)
 

@@ -229,7 +229,7 @@ def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudge
 def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
     """The instant verdicts about the speculative outputs that were made from `data`, up to the first one that does not pass."""
     near: dict[int, bytes] = {}
-    for step, output in follow(run.hosted.plan, command.step, data, command.ahead, near):
+    for step, output in follow(run.hosted.plan, command.step, data, command.speculative, near):
         verdict = _instant_verdict(run, step, 0, output, near, command.timeout_s)
         if verdict is None:
             return
@@ -593,7 +593,7 @@ class Scheduler(Generic[R]):
             return
         if run.trace is not None:
             run.trace.asked(command)
-        speculative = tuple(_instant_speculative_verdicts(run, command, data)) if command.ahead and verdict.passed else ()
+        speculative = tuple(_instant_speculative_verdicts(run, command, data)) if command.speculative and verdict.passed else ()
         self._verdicts.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict, 0.0, speculative))))
 
 
@@ -602,8 +602,8 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
     hosted = run.hosted
     if run.trace is not None:
         run.trace.judged(event)
-    if hosted.counter is not None and event.ahead:
-        for following, verdict in zip(hosted.plan.followers(step), event.ahead, strict=False):
+    if hosted.counter is not None and event.speculative:
+        for following, verdict in zip(hosted.plan.followers(step), event.speculative, strict=False):
             hosted.counter.judged(following, verdict.result)
     result = None if event.result is None else _counted(hosted, step, event.result)
     return event if result is event.result else msgspec.structs.replace(event, result=result)

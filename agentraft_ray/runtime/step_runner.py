@@ -333,7 +333,7 @@ class SpeculativeSteps:
             made.append(outcome)
             answer, lead = leader(dict(outcome.answers))
             size += sum(len(one) for one, _ in outcome.answers)
-            if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.ahead or 0):
+            if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.speculate or 0):
                 break
             if size > self._compiled.limits.ahead_bytes_max:
                 break
@@ -446,7 +446,7 @@ class StepRunner:
     ) -> RunningStep | SpeculativeSteps:
         """An attempt that is about to run. `call` is what its host knows it by; `near` = the encoded outputs of its parents, by step;
         `recorder` makes the way to the owner of the run, for the inner calls of the step."""
-        if asked.ahead is not None:
+        if asked.speculate is not None:
             return SpeculativeSteps(call, asked, run_id, task, outputs, near, compiled)
         step = asked.step
         context = StepContext(

@@ -107,7 +107,7 @@ async def test_a_worker_that_dies_in_speculation_loses_only_what_was_not_committ
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
-    await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
+    await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.kill(WORKER)
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS
@@ -119,9 +119,9 @@ async def test_a_worker_that_dies_in_speculation_loses_only_what_was_not_committ
 async def test_a_coordinator_that_dies_while_steps_speculate_is_followed_by_one_that_runs_them_again(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
-    await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
+    await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.kill(SHARD)
-    await until(lambda: cluster.tally.count(held.name) == 2, "it runs ahead again")
+    await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively again")
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS
     await cluster.check("run")
@@ -131,9 +131,9 @@ async def test_a_coordinator_that_was_replaced_while_steps_speculated_has_them_s
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
-    await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
+    await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.replaced(SHARD)  # the old one continues as a zombie
-    await until(lambda: cluster.tally.count(held.name) == 2, "it runs ahead for the new one")
+    await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively for the new one")
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS
     assert cluster.tally.count("add[13]") == 1  # the worker ended what the old one had asked for
@@ -163,7 +163,7 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
 async def test_cancelling_stops_speculative_work(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(5)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=STEPS), "run")
-    await until(lambda: cluster.tally.count(held.name) == 1, "it runs ahead")
+    await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     await client.cancel("run")
     assert (await client.result(subscriber)).status == "cancelled"
     await until(lambda: cluster.tally.ran[-1].is_over, "the step is stopped")

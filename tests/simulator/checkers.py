@@ -123,8 +123,8 @@ class Checkers:
     # --- workers -----------------------------------------------------------------------------------------------------------
 
     def executing(self, new: Execution, excused: bool) -> None:
-        """A worker begins. `excused` = its owner cannot know that it lost the run: its clock stood still. Nor does a worker that runs
-        ahead know at once that its owner has: what it makes then is never used."""
+        """A worker begins. `excused` = its owner cannot know that it lost the run: its clock stood still. Nor does a speculating
+        worker know at once that its owner has: what it makes then is never used."""
         log = self.logs.get(new.run)
         if log is None or log.owner != new.token or new.token in log.doubtful:
             if not excused and not self.failovers and not new.is_unasked:

@@ -309,7 +309,7 @@ RECORD_LAWS: tuple[RecordLaw, ...] = (
 def runs_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """Law 4, and persist before act: what is begun is open in the log, on inputs that stand in it."""
     step = new.step
-    if new.ahead or (new.is_unasked and (log.finished is not None or log.parked is not None)):  # its worker has not heard of that yet
+    if new.depth or (new.is_unasked and (log.finished is not None or log.parked is not None)):  # its worker has not heard of that yet
         return
     if log.finished is not None:
         yield f"step {step} runs after the end of its run"
@@ -329,37 +329,37 @@ def runs_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[s
         yield f"step {step} runs before a person let it"
 
 
-def runs_ahead_of_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
+def speculates_near_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """A speculative step is allowed to be one, is not far from what is open, and builds on what the step before it has just made."""
-    if not new.ahead:
+    if not new.depth:
         return
     step, at_most = new.step, log.plan.policies.speculate_max
-    if new.ahead > at_most:
-        yield f"step {step} runs {new.ahead} steps ahead of a commit, allowed are {at_most}"
+    if new.depth > at_most:
+        yield f"step {step} runs {new.depth} steps ahead of a commit, allowed are {at_most}"
     if step in log.commits:
-        yield f"step {step} runs ahead of a commit, and is committed itself"
+        yield f"step {step} runs speculatively, and is committed itself"
     before = step
-    for _ in range(new.ahead):
+    for _ in range(new.depth):
         may = log.spec(before).ahead and not log.spec(before).approve_before and len(log.parents[before]) == 1
         if not may:
-            yield f"step {step} runs {new.ahead} ahead, and step {before} must not run before what it needs is committed"
+            yield f"step {step} runs {new.depth} steps ahead of a commit, and step {before} must not run before what it needs is committed"
             return
         before = log.parents[before][0]
     mine = [one for one in tally.executed(log.run) if one.token == new.token]
-    asked = next((one for one in reversed(mine) if one.step == before and not one.ahead), None)
+    asked = next((one for one in reversed(mine) if one.step == before and not one.depth), None)
     if asked is None:
-        yield f"step {step} runs ahead of step {before}, which its owner has not asked for"
+        yield f"step {step} runs speculatively after step {before}, which its owner has not asked for"
         return
     parent = log.parents[step][0]
     if new.inputs not in {digest_of(log.task, one.output) for one in mine if one.step == parent and one.output is not None}:
-        yield f"step {step} runs ahead on inputs that nobody has made under this owner"
+        yield f"step {step} runs speculatively on inputs that nobody has made under this owner"
     is_over = log.finished is not None or asked.lineage != log.lineage[before] or asked.attempt in log.closed.get(before, ())
     if is_over:  # its worker has not heard of that yet
         return
     if (new.lineage, new.attempt) != (0, 0) or log.lineage[step] or step in log.closed:
-        yield f"step {step} runs ahead of a commit, lineage {new.lineage} attempt {new.attempt}, although it has failed or fallen before"
+        yield f"step {step} runs speculatively, lineage {new.lineage} attempt {new.attempt}, although it has failed or fallen before"
     if not log.is_ready(before):
-        yield f"step {step} runs {new.ahead} steps ahead of step {before}, which is not open"
+        yield f"step {step} runs {new.depth} steps ahead of step {before}, which is not open"
 
 
 def repeats_have_an_end(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
@@ -370,12 +370,12 @@ def repeats_have_an_end(log: LogModel, new: Execution, tally: Tally) -> Iterator
     away = sum(one.is_away and (one.step, one.attempt) == (new.step, new.attempt) for one in all_of_mine)
     again = 0
     for one in all_of_mine:
-        if (one.step, one.attempt, one.sample, one.ahead) == (new.step, new.attempt, new.sample, new.ahead):
+        if (one.step, one.attempt, one.sample, one.depth) == (new.step, new.attempt, new.sample, new.depth):
             again = 0 if one.has_asked else again + (not one.is_away)  # the answer of a person starts the step anew
-    if new.ahead:
-        roots = sum(not one.ahead and one.sample == 0 and one.step != new.step for one in mine)
+    if new.depth:
+        roots = sum(not one.depth and one.sample == 0 and one.step != new.step for one in mine)
         if again >= roots:
-            yield f"step {new.step} runs ahead for the {again + 1}th time under one owner, which has asked for {roots} steps"
+            yield f"step {new.step} runs speculatively for the {again + 1}th time under one owner, which has asked for {roots} steps"
     elif again > policies.worker_losses_max:
         yield f"step {new.step}: sample {new.sample} of attempt {new.attempt} begins for the {again + 1}th time under one owner"
     if new.sample >= max(1, spec.samples_max) + away:
@@ -405,4 +405,4 @@ def stays_in_budget(log: LogModel, new: Execution, tally: Tally) -> Iterator[str
 
 ExecutionLaw = Callable[[LogModel, Execution, Tally], Iterator[str]]
 
-EXECUTION_LAWS: tuple[ExecutionLaw, ...] = (runs_what_is_open, runs_ahead_of_what_is_open, repeats_have_an_end, stays_in_budget)
+EXECUTION_LAWS: tuple[ExecutionLaw, ...] = (runs_what_is_open, speculates_near_what_is_open, repeats_have_an_end, stays_in_budget)

@@ -411,7 +411,7 @@ def takes_opinions_for_facts(rejected_before: Any) -> Any:
 # --- speculation -----------------------------------------------------------------------------------------------------------------
 
 
-def lets_anything_ahead(_: Any) -> Any:
+def speculates_on_any_step(_: Any) -> Any:
     def follower(self: Plan, index: int) -> int | None:
         children = self.children(index)
         return children[0] if len(children) == 1 and len(self.parents(children[0])) == 1 else None
@@ -443,13 +443,13 @@ def runs_what_has_failed(next_: Any) -> Any:
 def believes_the_worker(keep: Any) -> Any:
     """Takes every output for one that was made from the output before it."""
 
-    def keep_all(run: Run, ahead: list[Speculation], made: Any, basis: bytes) -> Any:
+    def keep_all(run: Run, speculative: list[Speculation], made: Any, basis: bytes) -> Any:
         told = []
-        for one, outcome in zip(ahead, made, strict=False):
+        for one, outcome in zip(speculative, made, strict=False):
             told.append(msgspec.structs.replace(outcome, basis=basis))
             winner = speculation._winner(run.plan.step(one.step).ahead_by, outcome)
             basis = digest(winner) if winner is not None else b""
-        return keep(run, ahead, tuple(told), told[0].basis if told else b"")
+        return keep(run, speculative, tuple(told), told[0].basis if told else b"")
 
     return keep_all
 
@@ -489,17 +489,17 @@ def commits_what_was_dropped(commit: Any) -> Any:
 
 def mixes_verdicts_up(_: Any) -> Any:
     def note(attempt: Attempt, event: VerdictReturned) -> None:
-        for one, verdict in zip(attempt.speculation, (event.verdict, *event.ahead), strict=False):
+        for one, verdict in zip(attempt.speculation, (event.verdict, *event.speculative), strict=False):
             one.is_cost_pending, one.verdict = False, verdict
 
     return note
 
 
 def needs_no_verdict(take_up: Any) -> Any:
-    def take_up_unjudged(run: Run, ahead: list[Speculation]) -> None:
-        if ahead[0].verdict is None:
-            ahead[0].verdict = Verdict(VerificationResult.ok(verifier="first"))
-        take_up(run, ahead)
+    def take_up_unjudged(run: Run, speculative: list[Speculation]) -> None:
+        if speculative[0].verdict is None:
+            speculative[0].verdict = Verdict(VerificationResult.ok(verifier="first"))
+        take_up(run, speculative)
 
     return take_up_unjudged
 
@@ -615,7 +615,7 @@ BUGS: dict[str, Bug] = {
     "rewind_unnoticed": _bug((Host, "_notice_a_rewind", always(None))),
     "no_append_id": _bug((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": _bug((LogTable, "append", writes_a_retry_again)),
-    "reply_of_an_earlier_life": _bug((RunMachine, "feed", hears_everybody)),
+    "reply_of_an_earlier_epoch": _bug((RunMachine, "feed", hears_everybody)),
     "commit_without_certificate": _bug((transitions, "reject", commits_what_was_rejected)),
     "fault_is_a_pass": _bug((transitions, "verifier_failed", fault_passes)),
     "named_time_not_heard": _bug((transitions, "verifier_failed", forgets_the_time)),
@@ -648,17 +648,17 @@ BUGS: dict[str, Bug] = {
     "state_changed_behind_the_log": _bug((RunMachine, "feed", changes_unpersisted)),
     "two_probes": _bug((ScopedBreakers, "_acquire_probe", probes_for_all)),
     "permit_given_away": _bug((RunMachine, "permits", gives_permits_away)),
-    "ahead_without_leave": _bug((Plan, "follower", lets_anything_ahead)),
-    "ahead_too_far": _bug((speculation, "_next", runs_further)),
-    "ahead_of_a_retry": _bug((speculation, "_next", runs_what_has_failed)),
-    "ahead_on_another_answer": _bug((speculation, "_keep", believes_the_worker)),
-    "ahead_off_the_budget": _bug((budget, "reserve", reserves_for_the_first)),
-    "ahead_survives_a_rejection": _bug(
+    "speculation_without_permission": _bug((Plan, "follower", speculates_on_any_step)),
+    "speculation_too_deep": _bug((speculation, "_next", runs_further)),
+    "speculation_of_a_retry": _bug((speculation, "_next", runs_what_has_failed)),
+    "speculation_on_another_answer": _bug((speculation, "_keep", believes_the_worker)),
+    "speculation_off_the_budget": _bug((budget, "reserve", reserves_for_the_first)),
+    "speculation_survives_a_rejection": _bug(
         (Run, "discard_speculation", remembers_what_was_dropped), (transitions, "commit", commits_what_was_dropped)
     ),
-    "ahead_verdicts_mixed_up": _bug((speculation, "note_verdicts", mixes_verdicts_up)),
-    "ahead_without_verdict": _bug((transitions, "_promote", needs_no_verdict)),
-    "ahead_settled_for_nothing": _bug((Run, "discard_speculation", settles_for_nothing)),
+    "speculation_verdicts_mixed_up": _bug((speculation, "note_verdicts", mixes_verdicts_up)),
+    "speculation_without_verdict": _bug((transitions, "_promote", needs_no_verdict)),
+    "speculation_settled_for_nothing": _bug((Run, "discard_speculation", settles_for_nothing)),
     "calls_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("calls"))),
     "rejected_work_given_back": _bug((_APPLY, AttemptRejected, gives_rejected_work_back)),
     "effects_undone_by_a_rejection": _bug((_APPLY, AttemptRejected, forgets("effects"))),
@@ -670,6 +670,6 @@ BUGS: dict[str, Bug] = {
     "answers_wake_nobody": _bug((transitions, "answered", always(None))),
     "children_told_after_the_end": _bug((Host, "tell_children", always(True))),
     "children_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("children"))),
-    "ahead_settled_too_early": _bug((Run, "discard_speculation", settles_what_is_cost_pending)),
+    "speculation_settled_too_early": _bug((Run, "discard_speculation", settles_what_is_cost_pending)),
 }
 """Name -> a context manager inside which the bug is there."""

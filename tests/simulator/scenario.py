@@ -50,14 +50,14 @@ def _draw_plan(rng: Random, name: str) -> PlanSpec:
     for k in range(width):
         parents = _draw_parents(rng, k) if shape == "dag" else ((k - 1,) if k else ())
         steps.append(_draw_step(rng, f"s{k}", parents))
-    steps = _let_ahead(rng, steps)
+    steps = _allow_speculation(rng, steps)
     if shape == "dag" and rng.random() < 0.3:
         steps = _in_another_order(rng, steps)
     repeats = rng.randint(2, 4) if shape == "repeat" and width < 4 else 1
     return PlanSpec(name, tuple(steps), repeats, _draw_policies(rng))
 
 
-def _let_ahead(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
+def _allow_speculation(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
     """In most plans, let nearly all steps speculate."""
     if rng.random() < 0.3:
         return steps

@@ -83,8 +83,8 @@ class Services:
         digest_ = digest_of(world.checkers.logs[run].task, *map(digest, inputs))
         self._running[run, call] = []
         world.seen["RunStep"] += 1
-        world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample, command.ahead)
-        if command.ahead is not None:
+        world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample, command.speculate)
+        if command.speculate is not None:
             SpeculativeWorker(world, host, owned, command, digest_).begin()
             return
         new = self.execute(host, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, host.now)
@@ -106,12 +106,12 @@ class Services:
         what: tuple[int, int, int, int],
         inputs: bytes,
         asked_at: float,
-        ahead: int = 0,
+        depth: int = 0,
         unasked: bool = False,
     ) -> Execution:
-        """A worker begins with `what`: step, lineage, attempt and sample, `ahead` steps after the one that it was asked for."""
+        """A worker begins with `what`: step, lineage, attempt and sample, `depth` steps after the one that it was asked for."""
         world, call = self.world, command.call
-        new = Execution(run, *what, call.token, inputs, asked_at, ahead, world.checkers.logs[run].count, unasked)
+        new = Execution(run, *what, call.token, inputs, asked_at, depth, world.checkers.logs[run].count, unasked)
         world.checkers.executing(new, host.was_frozen)
         world.tally.executed(run).append(new)
         new.tokens = STEP_TOKENS_MAX - world.rng.choice((0, 0, 0, 1, STEP_TOKENS_MAX))
@@ -200,7 +200,7 @@ class Services:
             self._closed(run, event.call)
         if isinstance(event, VerdictReturned):
             questions = self._asked.pop((run, event.call), ())  # none: it was called off, or answered before
-            for question, verdict in zip(questions, (event.verdict, *event.ahead), strict=False):
+            for question, verdict in zip(questions, (event.verdict, *event.speculative), strict=False):
                 failure = verdict.result.failure if verdict.result is not None else None
                 if failure is not None and failure.retry_after_s is not None:
                     self._rests[question] = host.now + failure.retry_after_s, event.call
@@ -236,7 +236,7 @@ class Services:
         self._asked[run, command.call] = []
         asked = [(self._judgement(host, command, run, command.step, command.attempt, inputs, data, previous), data)]
         step: int | None = command.step
-        for payload in command.ahead:
+        for payload in command.speculative:
             step = owned.machine.plan.follower(step) if step is not None else None
             if step is None or world.chance("ends_early"):
                 break
@@ -281,7 +281,7 @@ class Services:
 
     def _judge(self, host: Host, run: str, command: Verify, asked: Sequence[tuple[Judgement, bytes]]) -> None:
         results = [self._signed(judgement, data, run) for judgement, data in asked]
-        self.post(host, run, VerdictReturned(command.call, results[0], ahead=tuple(map(Verdict, results[1:]))))
+        self.post(host, run, VerdictReturned(command.call, results[0], speculative=tuple(map(Verdict, results[1:]))))
 
     def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
         """A verdict, written down."""
@@ -390,7 +390,7 @@ class SpeculativeWorker:
         self.plan = owned.machine.plan
         self.command = command
         self.step = command.step
-        self.ahead = 0
+        self.depth = 0
         self.inputs = inputs
         self.asked_at = host.now
         self.basis = b""
@@ -412,11 +412,11 @@ class SpeculativeWorker:
 
     def _draw(self, count: int) -> None:
         command, services = self.command, self.world.services
-        lineage, attempt = (0, 0) if self.ahead else (command.lineage, command.attempt)
-        unasked = bool(self.ahead or self.began)
+        lineage, attempt = (0, 0) if self.depth else (command.lineage, command.attempt)
+        unasked = bool(self.depth or self.began)
         for _ in range(count):
             what = (self.step, lineage, attempt, len(self.began))
-            self.began.append(services.execute(self.host, command, self.run, what, self.inputs, self.asked_at, self.ahead, unasked))
+            self.began.append(services.execute(self.host, command, self.run, what, self.inputs, self.asked_at, self.depth, unasked))
 
     def _end_step(self) -> None:
         world, spec, call = self.world, self.plan.step(self.step), self.command.call
@@ -444,7 +444,7 @@ class SpeculativeWorker:
                 break
             self._draw(wanted)
         cost = Cost(sum(new.tokens for new in self.began), 0.0, 0.0)
-        if not answers and not (spec.ahead_by and not self.ahead):
+        if not answers and not (spec.ahead_by and not self.depth):
             self._give_up(cost)
             return
         self.made.append(StepSamples(tuple(answers.items()), judged, self.basis, cost))
@@ -462,13 +462,13 @@ class SpeculativeWorker:
         following = self.plan.follower(self.step)
         decided = _lead(answers) >= max(1, spec.ahead_by)
         astray = len(answers) > 1 and world.chance("goes_astray")
-        if following is None or self.ahead == self.command.ahead or not (decided or astray) or world.chance("ends_early"):
+        if following is None or self.depth == self.command.speculate or not (decided or astray) or world.chance("ends_early"):
             self._reply()
             return
         ranked = [answer for answer, _ in answers.most_common()]
         output = ranked[-1] if astray else ranked[0]
-        world.seen["ran ahead"] += 1
-        self.step, self.ahead, self.basis = following, self.ahead + 1, digest(output)
+        world.seen["speculated"] += 1
+        self.step, self.depth, self.basis = following, self.depth + 1, digest(output)
         self.inputs = digest_of(world.checkers.logs[self.run].task, self.basis)
         self.begin()
 

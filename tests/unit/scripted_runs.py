@@ -80,7 +80,7 @@ class ScriptedRun:
     def returns(self, output: str, tokens: int = 0) -> ScriptedRun:
         return self.feed(StepReturned(self._next(RunStep).call, output.encode(), Cost(tokens)))
 
-    def runs_ahead(self, *outputs: str, tokens: int = 0, spent: int = 0) -> ScriptedRun:
+    def speculates(self, *outputs: str, tokens: int = 0, spent: int = 0) -> ScriptedRun:
         """The worker continues from each output to the next step."""
         made, basis = [], b""
         for output in map(str.encode, outputs):
@@ -96,7 +96,7 @@ class ScriptedRun:
             else VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v1", confidence=0.8)
             for passed in passes
         ]
-        return self.feed(VerdictReturned(self._next(Verify).call, verdicts[0], ahead=tuple(map(Verdict, verdicts[1:]))))
+        return self.feed(VerdictReturned(self._next(Verify).call, verdicts[0], speculative=tuple(map(Verdict, verdicts[1:]))))
 
     def raises(self, message: str, given: str = "") -> ScriptedRun:
         return self.feed(StepRaised(self._next(RunStep).call, FailureCause.RAISED, message, given=given.encode()))
@@ -231,12 +231,12 @@ def books_what_comes_late() -> ScriptedRun:
     return run.commits("one").commits("two")
 
 
-def runs_ahead() -> ScriptedRun:
+def speculates() -> ScriptedRun:
     budget = BudgetSpec(attempts=20, tokens=200, reserve=(10, 0.0, 0.0))
     policies = Policies(verifier="v1", speculate_max=2, budget=budget)
     run = ScriptedRun(policies, **{name: StepSpec(name, (k - 1,) if k else (), ahead=k > 0) for k, name in enumerate("abcde")})
-    run.runs_ahead("one", "two", "three?", tokens=7).judges(True, True, False)  # commits two steps and throws the third away
-    run.runs_ahead("three", "four", tokens=7, spent=3).judges(True, True)  # the worker broke at the last one
+    run.speculates("one", "two", "three?", tokens=7).judges(True, True, False)  # commits two steps and throws the third away
+    run.speculates("three", "four", tokens=7, spent=3).judges(True, True)  # the worker broke at the last one
     return run.loses_worker().returns("five", tokens=7).passes()
 
 
@@ -297,7 +297,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         waits_for_a_verifier,
         votes,
         books_what_comes_late,
-        runs_ahead,
+        speculates,
         is_cancelled,
         drains,
         insists,

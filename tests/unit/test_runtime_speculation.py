@@ -61,9 +61,9 @@ async def records(store: InMemoryCheckpointStore, run_id: str = "run") -> list[A
 
 async def test_the_result_is_the_same_and_the_appends_are_fewer() -> None:
     one, many = CountingStore(), CountingStore()
-    alone, ahead = await run(counting(), one, speculate_max=0), await run(counting(), many)
-    assert alone.output == ahead.output == STEPS
-    assert [step.output for step in ahead.steps] == [step.output for step in alone.steps] == list(range(1, STEPS + 1))
+    alone, speculative = await run(counting(), one, speculate_max=0), await run(counting(), many)
+    assert alone.output == speculative.output == STEPS
+    assert [step.output for step in speculative.steps] == [step.output for step in alone.steps] == list(range(1, STEPS + 1))
     assert (len(one.entries), len(many.entries)) == (STEPS + 1, 4)  # 9, 9 and 2 steps, and the claim
 
 
