@@ -90,7 +90,7 @@ def command(attempt: int | str, scope: str = SCOPE, owner: str = "owner") -> Acq
 def report(
     number: int,
     *outcomes: tuple[str, str, bool],
-    client: str = "shard",
+    client: str = "coordinator",
     generation: int = 0,
     scope: str = SCOPE,
     policy: BreakerPolicy = POLICY,

@@ -1,7 +1,7 @@
 """A whole cluster in one process on one event loop: real actors over a real store, joined by peers that can fail, and no Ray.
 
-An actor lives in a `_Life`. Killing it cancels every task that it began, loses every call that is under way there, and makes a new
-object with the same arguments under the same name, as Ray does with a process. Its threads continue; test steps are coroutines.
+An actor runs in an `_Incarnation`. Killing it cancels every task that it began, loses every call that is under way there, and makes a
+new object with the same arguments under the same name, as Ray does with a process. Its threads continue; test steps are coroutines.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ QUICK = Timings(
 )
 LIMITS = Limits(lease_ttl_s=5.0, inbox_poll_s=0.02, store_wait_s=5.0, drain_s=2.0, verifier_park_retry_s=0.05, verifier_retry_delay_s=0.005)
 
-_life: contextvars.ContextVar[_Life | None] = contextvars.ContextVar("life", default=None)
+_incarnation: contextvars.ContextVar[_Incarnation | None] = contextvars.ContextVar("incarnation", default=None)
 
 
 # --- pipelines by path: every actor imports them from here ------------------------------------------------------------------------
@@ -92,14 +92,14 @@ def path_to(value: object) -> str:
 
 @dataclass(eq=False)
 class Ran:
-    """One execution of a step function, in the `life` of some actor."""
+    """One execution of a step function, in the actor named `actor`."""
 
     run_id: str
     step: str
     lineage: int
     attempt: int
     sample: int
-    life: str
+    actor: str
     is_over: bool = False
 
 
@@ -113,8 +113,8 @@ class Tally:
 
     @contextmanager
     def note(self, ctx: StepContext) -> Iterator[Ran]:
-        life = _life.get()
-        ran = Ran(ctx.run_id, ctx.step_name, ctx.lineage, ctx.attempt, ctx.sample, life.name if life else "")
+        incarnation = _incarnation.get()
+        ran = Ran(ctx.run_id, ctx.step_name, ctx.lineage, ctx.attempt, ctx.sample, incarnation.name if incarnation else "")
         self.ran.append(ran)
         try:
             yield ran
@@ -142,7 +142,7 @@ class Tally:
 # --- actors and the way between them ----------------------------------------------------------------------------------------------
 
 
-class _Life:
+class _Incarnation:
     """One incarnation of one actor: the object, and every task that it began."""
 
     def __init__(self, name: str) -> None:
@@ -216,7 +216,7 @@ class Faults:
 class LocalPeer:
     """Another actor by its name, as `caller` sees it."""
 
-    def __init__(self, cluster: LocalCluster, name: str, caller: _Life | None) -> None:
+    def __init__(self, cluster: LocalCluster, name: str, caller: _Incarnation | None) -> None:
         self.cluster = cluster
         self.name = name
         self.caller = caller
@@ -226,21 +226,21 @@ class LocalPeer:
         cluster.calls[self.name, method] += 1
         await _frozen(self.caller)
         await cluster.faults.before(self.name, method)
-        life = cluster.lives.get(self.name)
-        if life is None or life.is_dead:
+        incarnation = cluster.incarnations.get(self.name)
+        if incarnation is None or incarnation.is_dead:
             raise PeerLost(f"there is no actor {self.name} now", peer=self.name)
-        await _frozen(life)
+        await _frozen(incarnation)
         if (self.name, method) in cluster.hung:
             await asyncio.Event().wait()
-        task = cluster.within(life, getattr(life.actor, method)(*args))
+        task = cluster.within(incarnation, getattr(incarnation.actor, method)(*args))
         await asyncio.wait([task])  # as with Ray, a caller that gives up stops nothing
-        if life.is_dead or task.cancelled():
+        if incarnation.is_dead or task.cancelled():
             raise PeerLost(f"actor {self.name} died in {method}", peer=self.name)
         error = task.exception()
         if error is not None:
             cluster.errors.append(error)
             raise AgentRaftError(f"actor {self.name} failed in {method}: {error!r}")
-        await _frozen(life)
+        await _frozen(incarnation)
         await cluster.faults.after(self.name, method)
         await _frozen(self.caller)
         return task.result()
@@ -249,9 +249,9 @@ class LocalPeer:
 class Writing:
     """What a coordinator writes to the server by itself. A loss is a connection that breaks, before the script came there or after."""
 
-    def __init__(self, cluster: LocalCluster, life: _Life, store: RedisCheckpointStore) -> None:
+    def __init__(self, cluster: LocalCluster, incarnation: _Incarnation, store: RedisCheckpointStore) -> None:
         self._cluster = cluster
-        self._life = life
+        self._incarnation = incarnation
         self._admit_many, self._append_many, self._here = store.admit_many, store.append_many, store._calls.here
         self._wired: set[int] = set()
         store.admit_many, store.append_many = self.admit_many, self.append_many  # type: ignore[method-assign]
@@ -277,7 +277,7 @@ class Writing:
             return await exchange(key, command, *words)
         cluster, place = self._cluster, (SERVER, "append")
         cluster.calls[place] += 1
-        await _frozen(self._life)
+        await _frozen(self._incarnation)
         try:
             await cluster.faults.before(*place)
             await asyncio.sleep(0)  # who was killed by it sends nothing
@@ -287,13 +287,13 @@ class Writing:
             await cluster.faults.after(*place)
         except PeerLost as lost:
             raise ConnectionLost(str(lost)) from None
-        await _frozen(self._life)
+        await _frozen(self._incarnation)
         return reply
 
 
-async def _frozen(life: _Life | None) -> None:
-    while life is not None and life.thaws is not None:
-        await life.thaws.wait()
+async def _frozen(incarnation: _Incarnation | None) -> None:
+    while incarnation is not None and incarnation.thaws is not None:
+        await incarnation.thaws.wait()
 
 
 class LocalCluster:
@@ -302,7 +302,7 @@ class LocalCluster:
     def __init__(self, spec: StoreSpec, **words: Any) -> None:
         self.spec = spec
         self.name = words.pop("name", "local")
-        self.shards: int = words.pop("shards", 1)
+        self.coordinator_count: int = words.pop("coordinators", 1)
         self.limits: Limits = words.pop("limits", LIMITS)
         self.timings: Timings = words.pop("timings", QUICK)
         self.runs_max: int = words.pop("runs_max", 20_000)
@@ -313,20 +313,20 @@ class LocalCluster:
         assert not words, words
         self.workers = [names.worker(self.name, "", number) for number in range(workers)]
         self.verifiers = [names.verifier(self.name, number) for number in range(verifiers)]
-        self.coordinators = [names.coordinator(self.name, index) for index in range(self.shards)]
+        self.coordinators = [names.coordinator(self.name, index) for index in range(self.coordinator_count)]
         self.faults = Faults()
         self.tally = Tally()
         self.calls: Counter[tuple[str, str]] = Counter()
         self.hung: set[tuple[str, str]] = set()
         self.errors: list[BaseException] = []  # what actors raised over their boundaries: always a bug
         self.left: list[str] = []  # actors that ended themselves
-        self.lives: dict[str, _Life] = {}
+        self.incarnations: dict[str, _Incarnation] = {}
         self.clients: list[Client] = []
-        self._makers: dict[str, Callable[[_Life], Any]] = {}
-        self._graves: list[_Life] = []
+        self._makers: dict[str, Callable[[_Incarnation], Any]] = {}
+        self._graves: list[_Incarnation] = []
         self._task_factory_before: Any = None
 
-    # --- life and death ----------------------------------------------------------------------------------------------------------
+    # --- start and kill ----------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         loop = asyncio.get_running_loop()
@@ -334,127 +334,139 @@ class LocalCluster:
         loop.set_task_factory(_task_factory)
         make = self._makers
         make[names.store(self.name)] = lambda _: CheckpointStoreActor(encode(self.spec))
-        make[names.breaker(self.name)] = lambda life: BreakerActor(
-            encode(BreakerSettings("breakers", write_every_s=0.05, store_wait_s=1.0)), lambda: self._store_of(life)
+        make[names.breaker(self.name)] = lambda incarnation: BreakerActor(
+            encode(BreakerSettings("breakers", write_every_s=0.05, store_wait_s=1.0)), lambda: self._store_of(incarnation)
         )
         reads = {"store": b"store", "hold_s": 0.2}
         for name in self.workers:
-            make[name] = lambda life: WorkerActor(
+            make[name] = lambda incarnation: WorkerActor(
                 encode(WorkerSettings(slots=self.worker_slots, **reads)),
-                open_store=lambda _: self._reader_of(life),
-                peer=lambda of: LocalPeer(self, of, life),
+                open_store=lambda _: self._reader_of(incarnation),
+                peer=lambda of: LocalPeer(self, of, incarnation),
             )
         for name in self.verifiers:
             make[name] = self._verifier
         for index, name in enumerate(self.coordinators):
-            make[name] = lambda life, index=index: self._coordinator(life, index)  # type: ignore[misc]
+            make[name] = lambda incarnation, index=index: self._coordinator(incarnation, index)  # type: ignore[misc]
         for name in make:
             self.begin(name)
 
-    def _verifier(self, life: _Life) -> VerifierActor:
+    def _verifier(self, incarnation: _Incarnation) -> VerifierActor:
         settings = VerifierSettings(b"store", self.verifier_slots, 0.2, breaker=names.breaker(self.name))
         return VerifierActor(
             encode(settings),
-            open_store=lambda _: self._reader_of(life),
-            peer=lambda name: LocalPeer(self, name, life),
+            open_store=lambda _: self._reader_of(incarnation),
+            peer=lambda name: LocalPeer(self, name, incarnation),
             timings=self.timings.breakers,
         )
 
-    def _coordinator(self, life: _Life, index: int) -> CoordinatorActor:
+    def _coordinator(self, incarnation: _Incarnation, index: int) -> CoordinatorActor:
         settings = CoordinatorSettings(
-            self.name, self.cluster_id, index, self.shards, self.spec, {"": self.workers}, self.verifiers, self.runs_max, "", self.limits
+            self.name,
+            self.cluster_id,
+            index,
+            self.coordinator_count,
+            self.spec,
+            {"": self.workers},
+            self.verifiers,
+            self.runs_max,
+            "",
+            self.limits,
         )
         actor = CoordinatorActor(
-            encode(settings), peer=lambda name: LocalPeer(self, name, life), leave=lambda _: self._leave(life), timings=self.timings
+            encode(settings),
+            peer=lambda name: LocalPeer(self, name, incarnation),
+            leave=lambda _: self._leave(incarnation),
+            timings=self.timings,
         )
-        Writing(self, life, actor.store)
-        life.stores.append(actor.store)
+        Writing(self, incarnation, actor.store)
+        incarnation.stores.append(actor.store)
         return actor
 
-    def _store_of(self, life: _Life) -> ClusterStore:
-        made = ClusterStore(self.spec, LocalPeer(self, names.store(self.name), life))
-        life.stores.append(made)
+    def _store_of(self, incarnation: _Incarnation) -> ClusterStore:
+        made = ClusterStore(self.spec, LocalPeer(self, names.store(self.name), incarnation))
+        incarnation.stores.append(made)
         return made
 
-    def _reader_of(self, life: _Life) -> RedisCheckpointStore:
+    def _reader_of(self, incarnation: _Incarnation) -> RedisCheckpointStore:
         made = open_store(self.spec)
-        life.stores.append(made)
+        incarnation.stores.append(made)
         return made
 
     def begin(self, name: str) -> None:
         """Make an actor."""
-        life = self.lives[name] = _Life(name)
+        incarnation = self.incarnations[name] = _Incarnation(name)
 
         def make() -> None:
-            _life.set(life)
-            life.actor = self._makers[name](life)
+            _incarnation.set(incarnation)
+            incarnation.actor = self._makers[name](incarnation)
 
         contextvars.copy_context().run(make)
 
     def kill(self, name: str, *, again: bool = True) -> None:
         """End an actor without a word; it is there again at once, with no memory."""
-        life = self.lives.pop(name)
-        life.is_dead = True
-        self._graves.append(life)
-        if isinstance(life.actor, CheckpointStoreActor) and life.actor._store is not None:
-            life.stores.append(life.actor._store)
-        life.stop()
+        incarnation = self.incarnations.pop(name)
+        incarnation.is_dead = True
+        self._graves.append(incarnation)
+        if isinstance(incarnation.actor, CheckpointStoreActor) and incarnation.actor._store is not None:
+            incarnation.stores.append(incarnation.actor._store)
+        incarnation.stop()
         if again:
             self.begin(name)
 
-    def _leave(self, life: _Life) -> None:
-        self.left.append(life.name)
-        life.is_dead = True
-        for task in list(life.tasks):
+    def _leave(self, incarnation: _Incarnation) -> None:
+        self.left.append(incarnation.name)
+        incarnation.is_dead = True
+        for task in list(incarnation.tasks):
             task.cancel()
 
-    def replaced(self, name: str) -> _Life:
+    def replaced(self, name: str) -> _Incarnation:
         """Give an actor's name to a new object; the old one continues as a zombie. The zombie's incarnation."""
-        zombie = self.lives.pop(name)
+        zombie = self.incarnations.pop(name)
         self._graves.append(zombie)
         self.begin(name)
         return zombie
 
-    def freeze(self, name: str) -> _Life:
+    def freeze(self, name: str) -> _Incarnation:
         """Nothing that this actor says or hears gets through until `thaw`."""
-        life = self.lives[name]
-        life.thaws = asyncio.Event()
-        return life
+        incarnation = self.incarnations[name]
+        incarnation.thaws = asyncio.Event()
+        return incarnation
 
-    def thaw(self, life: _Life) -> None:
-        assert life.thaws is not None
-        life.thaws, thaws = None, life.thaws
+    def thaw(self, incarnation: _Incarnation) -> None:
+        assert incarnation.thaws is not None
+        incarnation.thaws, thaws = None, incarnation.thaws
         thaws.set()
 
-    def within(self, life: _Life, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
+    def within(self, incarnation: _Incarnation, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         context = contextvars.copy_context()
-        context.run(_life.set, life)
+        context.run(_incarnation.set, incarnation)
         return asyncio.get_running_loop().create_task(work, context=context)
 
     def actor(self, name: str) -> Any:
-        return self.lives[name].actor
+        return self.incarnations[name].actor
 
-    def shard_of(self, run_id: str) -> str:
-        return self.coordinators[names.shard_of(run_id, self.shards)]
+    def coordinator_of(self, run_id: str) -> str:
+        return self.coordinators[names.shard_of(run_id, self.coordinator_count)]
 
     async def end(self) -> None:
         for client in self.clients:
             await client.close()
-        for life in list(self.lives.values()):
-            if isinstance(life.actor, CheckpointStoreActor) and life.actor._store is not None:
-                life.stores.append(life.actor._store)
-        self._graves += self.lives.values()
+        for incarnation in list(self.incarnations.values()):
+            if isinstance(incarnation.actor, CheckpointStoreActor) and incarnation.actor._store is not None:
+                incarnation.stores.append(incarnation.actor._store)
+        self._graves += self.incarnations.values()
         tasks: set[asyncio.Task[Any]] = set()
-        for life in self._graves:
-            tasks |= life.tasks
-            if life.thaws is not None:
-                life.thaws.set()
-            life.stop()
+        for incarnation in self._graves:
+            tasks |= incarnation.tasks
+            if incarnation.thaws is not None:
+                incarnation.thaws.set()
+            incarnation.stop()
         if tasks:
             _, stubborn = await asyncio.wait(tasks, timeout=WAIT_S)
             assert not stubborn, f"these do not end: {stubborn}"
-        for life in self._graves:
-            for store in life.stores:
+        for incarnation in self._graves:
+            for store in incarnation.stores:
                 await store.close()
         asyncio.get_running_loop().set_task_factory(self._task_factory_before)
 
@@ -520,18 +532,18 @@ class LocalCluster:
 
 
 class Client:
-    """A program that uses the cluster: links to every coordinator, and what `Cluster` does with them."""
+    """A program that uses the cluster: a client for each coordinator, and what `Cluster` does with them."""
 
     def __init__(self, cluster: LocalCluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
         self.store = ClusterStore(cluster.spec, LocalPeer(cluster, names.store(cluster.name), None))
         peers = [LocalPeer(cluster, one, None) for one in cluster.coordinators]
-        self.links = [CoordinatorClient(name, peer, pauses_s=(0.005, 0.01, 0.02)) for peer in peers]
+        self.coordinator_clients = [CoordinatorClient(name, peer, pauses_s=(0.005, 0.01, 0.02)) for peer in peers]
         self.events: dict[str, list[Event]] = {}
 
-    def link(self, run_id: str) -> CoordinatorClient:
-        return self.links[names.shard_of(run_id, len(self.links))]
+    def client_of(self, run_id: str) -> CoordinatorClient:
+        return self.coordinator_clients[names.shard_of(run_id, len(self.coordinator_clients))]
 
     def host(self, steps: Iterable[Step] | Pipeline, verifier: Verifier | None = None, **settings: Any) -> CompiledPipeline:
         """A pipeline that travels by path."""
@@ -553,12 +565,12 @@ class Client:
         task = None if goal is None else Task(goal, inputs, id=run_id)
         subscriber = self.subscriber(compiled, run_id, task, **words)
         async with asyncio.timeout(WAIT_S):
-            await subscriber.accepted(self.link(run_id))
+            await subscriber.accepted(self.client_of(run_id))
         return subscriber
 
     async def result(self, subscriber: Subscriber) -> RunResult:
         async with asyncio.timeout(WAIT_S):
-            return await subscriber.result(self.link(subscriber.run_id))
+            return await subscriber.result(self.client_of(subscriber.run_id))
 
     async def run(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> RunResult:
         return await self.result(await self.submit(compiled, run_id, goal, **words))
@@ -568,16 +580,16 @@ class Client:
         state = await self.cluster.state(run_id)
         assert await self.store.push_command(run_id, approval_command(state, kind, step, "somebody", note))
         if look:
-            await self.link(run_id).call("look", [run_id])
+            await self.client_of(run_id).call("look", [run_id])
 
     async def cancel(self, run_id: str, *, look: bool = True) -> None:
         assert await self.store.push_command(run_id, cancel_command("somebody"))
         if look:
-            await self.link(run_id).call("look", [run_id])
+            await self.client_of(run_id).call("look", [run_id])
 
     async def close(self) -> None:
-        for link in self.links:
-            await link.close()
+        for client in self.coordinator_clients:
+            await client.close()
         await self.store.close()
 
 
@@ -602,13 +614,13 @@ async def until(condition: Callable[[], object], what: str) -> None:
 
 def _task_factory(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **words: Any) -> asyncio.Task[Any]:
     """Every task belongs to the actor whose task or callback began it, also one that is begun in a context of its own."""
-    life = _life.get()
+    incarnation = _incarnation.get()
     context = words.get("context")
     if context is not None:
-        life = context.get(_life) or life
-        if life is not None:
-            context.run(_life.set, life)
+        incarnation = context.get(_incarnation) or incarnation
+        if incarnation is not None:
+            context.run(_incarnation.set, incarnation)
     task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **words)
-    if life is not None:
-        life.adopt(task)
+    if incarnation is not None:
+        incarnation.adopt(task)
     return task

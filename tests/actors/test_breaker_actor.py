@@ -137,7 +137,7 @@ async def test_a_restart_keeps_what_was_heard_and_a_report_sent_again_after_it_c
     cluster.restart()
     again = await told(cluster, report(1, *failures(2)))
     assert [one.state for one in again.words] == [CLOSED]
-    reply = await told(cluster, report(2, ("b", "run", True), incarnation="an earlier life", version=99))
+    reply = await told(cluster, report(2, ("b", "run", True), incarnation="an earlier incarnation", version=99))
     assert [one.state for one in reply.words] == [OPEN]
 
 

@@ -19,7 +19,7 @@ POLICY = BreakerPolicy(failure_threshold=3, runs_min=1, cooldown_s=0.2, probe_tt
 PACE = BreakerTimings(report_s=0.02, poll_s=0.05, poll_half_open_s=0.02, retry_s=0.05)
 
 
-class Shard:
+class FakeCoordinator:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.name, self.attempts = name, 0
         self.peer = ActorPeer(cluster)
@@ -50,13 +50,13 @@ def cluster() -> Cluster:
 
 
 @pytest.fixture
-async def shards(cluster: Cluster) -> AsyncIterator[tuple[Shard, Shard]]:
-    made = Shard(cluster, "one"), Shard(cluster, "two")
-    for shard in made:
-        shard.breakers.start()
+async def coordinators(cluster: Cluster) -> AsyncIterator[tuple[FakeCoordinator, FakeCoordinator]]:
+    made = FakeCoordinator(cluster, "one"), FakeCoordinator(cluster, "two")
+    for coordinator in made:
+        coordinator.breakers.start()
     yield made
-    for shard in made:
-        await shard.breakers.close()
+    for coordinator in made:
+        await coordinator.breakers.close()
 
 
 async def until(holds: Callable[[], object]) -> None:
@@ -65,8 +65,10 @@ async def until(holds: Callable[[], object]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_probe(shards: tuple[Shard, Shard]) -> None:
-    one, two = shards
+async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_probe(
+    coordinators: tuple[FakeCoordinator, FakeCoordinator],
+) -> None:
+    one, two = coordinators
     one.end("failure", 2)
     two.end("failure", 2)
     await until(
@@ -83,8 +85,8 @@ async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_p
     one.end("success")
 
 
-async def test_a_lost_reply_makes_no_outcome_count_twice(shards: tuple[Shard, Shard]) -> None:
-    one, two = shards
+async def test_a_lost_reply_makes_no_outcome_count_twice(coordinators: tuple[FakeCoordinator, FakeCoordinator]) -> None:
+    one, two = coordinators
     one.peer.lose_replies = 3
     one.end("failure", 2)
     await until(lambda: one.peer.lose_replies == 0)
@@ -95,9 +97,9 @@ async def test_a_lost_reply_makes_no_outcome_count_twice(shards: tuple[Shard, Sh
 
 
 async def test_an_actor_that_is_away_delays_nobody_and_hears_everything_when_it_is_back(
-    cluster: Cluster, shards: tuple[Shard, Shard], caplog: pytest.LogCaptureFixture
+    cluster: Cluster, coordinators: tuple[FakeCoordinator, FakeCoordinator], caplog: pytest.LogCaptureFixture
 ) -> None:
-    one, two = shards
+    one, two = coordinators
     await until(lambda: one.breakers.local._version == 0 and not one.breakers.local._is_urgent)
     one.peer.is_cut_off = True
     one.end("failure", 3)
@@ -113,9 +115,9 @@ async def test_an_actor_that_is_away_delays_nobody_and_hears_everything_when_it_
 
 
 async def test_closing_tells_the_last_outcomes(cluster: Cluster) -> None:
-    shard = Shard(cluster, "one")
-    shard.breakers.start()
-    shard.end("failure", 2)
-    shard.end("success")
-    await shard.breakers.close()
+    coordinator = FakeCoordinator(cluster, "one")
+    coordinator.breakers.start()
+    coordinator.end("failure", 2)
+    coordinator.end("success")
+    await coordinator.breakers.close()
     assert (await cluster.actor.stats())["outcomes"] == 3

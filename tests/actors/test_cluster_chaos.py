@@ -71,7 +71,7 @@ def pipelines(client: Client) -> list[CompiledPipeline]:
 async def test_the_laws_hold_through_kills_losses_and_delays(start: Start, seed: int) -> None:
     chance = random.Random(seed)
     limits = replace(LIMITS, lease_ttl_s=chance.choice([0.3, 2.0]), claims_max=1_000, worker_losses_max=50)
-    cluster = await start(shards=2, workers=chance.choice([1, 3]), limits=limits, slots=chance.choice([None, None, 4]))
+    cluster = await start(coordinators=2, workers=chance.choice([1, 3]), limits=limits, slots=chance.choice([None, None, 4]))
     cluster.faults.chance = random.Random(seed + 1_000)
     cluster.faults.lose_share = chance.choice([0.0, 0.01, 0.05])
     cluster.faults.delay_s_max = chance.choice([0.0, 0.003])
@@ -112,14 +112,14 @@ async def _kill(cluster: LocalCluster, chance: random.Random) -> None:
         await asyncio.sleep(chance.random() * 0.1)
         name = chance.choice(everybody)
         if chance.random() < 0.15:
-            life = cluster.freeze(name)
+            incarnation = cluster.freeze(name)
             await asyncio.sleep(chance.random() * 0.6)
-            cluster.thaw(life)
-        elif cluster.lives[name].thaws is None:
+            cluster.thaw(incarnation)
+        elif cluster.incarnations[name].thaws is None:
             cluster.kill(name)
 
 
 def _held(cluster: LocalCluster, name: str) -> dict[str, object]:
     actor = cluster.actor(name)
-    lives = {run_id: (live.state.index, live.state.parked) for run_id, live in actor.scheduler.runs.items()}
-    return {"runs": lives, "arriving": list(actor.pending_runs.pending), "foreign": list(actor.pending_runs.foreign)}
+    runs = {run_id: (live.state.index, live.state.parked) for run_id, live in actor.scheduler.runs.items()}
+    return {"runs": runs, "arriving": list(actor.pending_runs.pending), "foreign": list(actor.pending_runs.foreign)}

@@ -17,23 +17,23 @@ from agentraft_ray.cluster.results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.runtime.threads import EventLoopThread
 from tests.actors.hosted import WAIT_S
-from tests.actors.test_coordinator_client import COMPILED, Shard, cluster_of, coordinator_of, link_to
+from tests.actors.test_coordinator_client import COMPILED, FakeCoordinator, client_of, cluster_of, coordinator_of
 
 ONE, TWO, THREE = (Task("goal", id=name) for name in ("one", "two", "three"))
 
 
 async def test_results_come_while_the_source_of_the_tasks_waits() -> None:
-    shard, one_has_come = Shard(), asyncio.Event()
-    shard.notifications = [Outcome("one", "succeeded")]
+    peer, one_has_come = FakeCoordinator(), asyncio.Event()
+    peer.notifications = [Outcome("one", "succeeded")]
 
     async def tasks() -> AsyncIterator[Task]:
         yield ONE
         await one_has_come.wait()
-        shard.notifications = [*shard.notifications, Outcome("two", "succeeded")]
+        peer.notifications = [*peer.notifications, Outcome("two", "succeeded")]
         yield TWO
 
     seen = []
-    with cluster_of(shard) as cluster:
+    with cluster_of(peer) as cluster:
         async with asyncio.timeout(WAIT_S):
             async for result in cluster.map(coordinator_of(cluster), tasks()):
                 seen.append(result.task_id)
@@ -46,15 +46,15 @@ async def test_a_source_of_tasks_that_raises_raises_in_the_loop_though_runs_are_
         yield ONE
         raise LookupError("no more")
 
-    with cluster_of(Shard()) as cluster:
+    with cluster_of(FakeCoordinator()) as cluster:
         async with asyncio.timeout(WAIT_S):
             with pytest.raises(LookupError, match="no more"):
                 assert [result async for result in cluster.map(coordinator_of(cluster), tasks())] == []
 
 
 def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
-    shard, asked = Shard(), []
-    shard.notifications = [Outcome("one", "succeeded")]
+    peer, asked = FakeCoordinator(), []
+    peer.notifications = [Outcome("one", "succeeded")]
 
     def tasks() -> Iterator[Task]:
         yield ONE
@@ -65,7 +65,7 @@ def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
         asked.append("three")
         yield THREE
 
-    with cluster_of(shard) as cluster:
+    with cluster_of(peer) as cluster:
         results = Results(cluster, COMPILED, tasks(), 10, False)
         assert next(iter(results)).task_id == "one"
         assert asked == []
@@ -81,10 +81,10 @@ def report(ctx: StepContext) -> Report:
 
 
 async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data() -> None:
-    shard = Shard()
-    shard.notifications = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
+    peer = FakeCoordinator()
+    peer.notifications = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
     changed = replace(COMPILED, pipeline=Pipeline([Step("a", report)]))
-    with cluster_of(shard) as cluster:
+    with cluster_of(peer) as cluster:
         results = Results(cluster, changed, [ONE], 10, False)
         async with asyncio.timeout(WAIT_S):
             (result,) = [result async for result in results]
@@ -92,7 +92,7 @@ async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data
 
 
 def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
-    with cluster_of(Shard()) as cluster:
+    with cluster_of(FakeCoordinator()) as cluster:
         coordinator = coordinator_of(cluster)
         coordinator._on_event = print
         for call in (lambda: cluster.submit(coordinator, ONE), lambda: cluster.map(coordinator, [ONE])):
@@ -101,21 +101,21 @@ def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
 
 
 def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
-    shard = Shard()
-    with cluster_of(shard) as cluster:
-        cluster._coordinator_clients = [link_to(shard, lost_s_max=0.01)]
+    peer = FakeCoordinator()
+    with cluster_of(peer) as cluster:
+        cluster._coordinator_clients = [client_of(peer, lost_s_max=0.01)]
         run = ClusterRun(cluster, coordinator_of(cluster), "run")
         with pytest.raises(TimeoutError):
             run.result(0.05)
-        shard.is_gone = True
+        peer.is_gone = True
         with pytest.raises(StoreUnavailable, match="gone"):
             run.result(WAIT_S)
-        shard.is_gone, shard.notifications = False, [Outcome("run", "succeeded")]
+        peer.is_gone, peer.notifications = False, [Outcome("run", "succeeded")]
         assert run.result(WAIT_S).status == "succeeded"
 
 
 def test_calls_after_close_say_that_the_cluster_is_closed() -> None:
-    cluster = cluster_of(Shard())
+    cluster = cluster_of(FakeCoordinator())
     coordinator = coordinator_of(cluster)
     cluster.close()
     for call in (cluster.stats, ClusterRun(cluster, coordinator, "run").result, lambda: coordinator.run_sync(ONE)):

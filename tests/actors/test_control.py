@@ -71,10 +71,10 @@ async def test_draining_begins_once_and_on_the_work_loop() -> None:
 def test_an_actor_made_outside_a_loop_takes_that_of_its_first_work() -> None:
     actor = Worker()
 
-    async def life() -> float:
+    async def start_and_stop() -> float:
         await actor.work()
         return (await pinged(actor)).lag_s
 
-    assert asyncio.run(life()) < 0.5
+    assert asyncio.run(start_and_stop()) < 0.5
     asyncio.run(actor.drain())
     assert actor.is_draining

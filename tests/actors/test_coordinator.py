@@ -80,7 +80,7 @@ async def test_a_step_does_not_wait_behind_a_long_one_while_another_worker_of_it
     cluster = await start(workers=3, slots=1)
     client, gates = await cluster.client(), {name: asyncio.Event() for name in ("long", "short", "third")}
     group = group_of(None, None, {"spot": 1}, None)
-    await client.links[0].call("configure", {group: cluster.workers[1:]}, cluster.verifiers)
+    await client.coordinator_clients[0].call("configure", {group: cluster.workers[1:]}, cluster.verifiers)
 
     async def wait(ctx: StepContext) -> str:
         await gates[ctx.run_id].wait()
@@ -110,7 +110,7 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluste
     client = await cluster.client()
     subscriber = await client.submit(client.host([say("a"), say("b", resources={"spot": 1})]), "run")
 
-    class Hands:
+    class FakeActorFactory:
         async def start_worker(self, name: str, group: str) -> None:
             cluster._makers[name] = cluster._makers[cluster.workers[0]]
             cluster.begin(name)
@@ -119,21 +119,21 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluste
             cluster.kill(name, again=False)
 
         async def answers(self, name: str) -> bool:
-            return name in cluster.lives
+            return name in cluster.incarnations
 
         async def figures(self, name: str) -> Figures | None:
             found: Figures = await cluster.actor(name).stats()
             return found
 
         async def tell(self, groups: Mapping[str, list[str]]) -> bool:
-            await client.links[0].call("configure", dict(groups), cluster.verifiers)
+            await client.coordinator_clients[0].call("configure", dict(groups), cluster.verifiers)
             return True
 
-    groups = Groups(cluster.name, cluster.workers, cluster.coordinators, Hands(), count_min=1, count_max=1, idle_s=60.0)
+    groups = Groups(cluster.name, cluster.workers, cluster.coordinators, FakeActorFactory(), count_min=1, count_max=1, idle_s=60.0)
     await until(lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()), "b waits")
     await groups.look()
     assert (await client.result(subscriber)).success
-    assert len({ran.life for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
+    assert len({ran.actor for ran in cluster.tally.ran if ran.step == "b"} - set(cluster.workers)) == 1
 
 
 async def test_samples_vote_and_the_winner_is_committed(cluster: LocalCluster) -> None:
@@ -247,7 +247,7 @@ async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_g
     client, other = await cluster.client(), await cluster.client()
     compiled = client.host([say("draft", needs_approval=True), say("mail", needs_approval=True), Step("send", end)])
     assert (await client.run(compiled, "run", until_waiting=True)).waiting_for == ("approval:draft",)
-    await until(client.links[0]._listener.done, "it has left")  # type: ignore[union-attr]
+    await until(client.coordinator_clients[0]._listener.done, "it has left")  # type: ignore[union-attr]
     await other.decide("run", "approve", "draft")
     async with asyncio.timeout(30):
         while (await cluster.state("run")).parked != (Wait("approval", "mail"),):
@@ -273,7 +273,7 @@ async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(c
     with pytest.raises(LogCorrupted, match="record 7"):
         await client.result(followers[0])
     assert (await client.result(followers[1])).success
-    assert (await client.run(compiled, "damaged")).success, "a new life reads its log again"
+    assert (await client.run(compiled, "damaged")).success, "a new epoch reads its log again"
     await cluster.check("damaged", "whole")
 
 
@@ -376,7 +376,7 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
     monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inboxes", empty)
     assert await Ledger(client.store, limits=cluster.limits).cancel("run")
     if look:
-        await client.link("run").call("look", ["run"])
+        await client.client_of("run").call("look", ["run"])
     assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
@@ -449,7 +449,7 @@ async def test_a_fork_continues_from_what_it_shares(cluster: LocalCluster) -> No
     compiled = client.host([say("a"), say("b"), say("c")])
     assert (await client.run(compiled, "run")).success
     await fork(RunLogs(client.store, NoCipher()), "run", "c", "fork", compiled.plan, "a program")
-    await client.link("fork").call("resume", ["fork"])
+    await client.client_of("fork").call("resume", ["fork"])
     result = await client.run(compiled, "fork", None, until_waiting=True)
     assert result.success
     assert cluster.tally.count("a") == 1
@@ -548,17 +548,17 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     followers = []
     for n in range(600):
         subscriber = client.subscriber(compiled, f"run{n}", Task("goal", id=f"run{n}"))
-        client.link(subscriber.run_id).follow(subscriber.subscription)
+        client.client_of(subscriber.run_id).follow(subscriber.subscription)
         followers.append(subscriber)
     for one in followers:
         assert (await client.result(one)).success
     actor = cluster.actor(cluster.coordinators[0])
-    shard, pending_runs = actor.scheduler, actor.pending_runs
-    assert not shard.runs
-    assert not shard.appends
+    scheduler, pending_runs = actor.scheduler, actor.pending_runs
+    assert not scheduler.runs
+    assert not scheduler.appends
     assert not actor.executor._open
-    assert not shard._asked
-    await until(lambda: len(shard._timers) < 300, "timers of runs that are over")
+    assert not scheduler._asked
+    await until(lambda: len(scheduler._timers) < 300, "timers of runs that are over")
     assert not pending_runs.pending
     assert not pending_runs.foreign
     assert not pending_runs.known._logs
@@ -568,4 +568,4 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")
     now["s"] = 61.0
     await until(lambda: len(actor.subscriptions) == 0, "the desk forgets")
-    assert not client.links[0]._subscriptions
+    assert not client.coordinator_clients[0]._subscriptions

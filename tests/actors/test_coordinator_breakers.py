@@ -21,13 +21,13 @@ CLOSED, OPEN, HALF_OPEN = BreakerState.CLOSED, BreakerState.OPEN, BreakerState.H
 Event = PermitGranted | PermitDenied
 
 
-class Shard:
+class FakeCoordinator:
     """A coordinator whose messages travel when the test says so. Its clock is not the actor's."""
 
     def __init__(
-        self, cluster: Cluster, name: str, *, ahead_s: float = 0.0, policy: BreakerPolicy = POLICY, timings: BreakerTimings | None = None
+        self, cluster: Cluster, name: str, *, skew_s: float = 0.0, policy: BreakerPolicy = POLICY, timings: BreakerTimings | None = None
     ) -> None:
-        self.cluster, self.name, self.ahead_s = cluster, name, ahead_s
+        self.cluster, self.name, self.skew_s = cluster, name, skew_s
         self.peer = ActorPeer(cluster)
         self.wakes = self.attempts = 0
         self.breakers = CoordinatorBreakers(policy, name, self._wake, timings)
@@ -37,7 +37,7 @@ class Shard:
 
     @property
     def now_s(self) -> float:
-        return self.cluster.clock.now_s + self.ahead_s
+        return self.cluster.clock.now_s + self.skew_s
 
     def ask(self, run: str = "run", scope: str = SCOPE) -> Event | None:
         self.attempts += 1
@@ -78,32 +78,32 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-async def shards(cluster: Cluster, count: int = 2) -> list[Shard]:
-    made = [Shard(cluster, f"shard{n}", ahead_s=1000.0 * n) for n in range(count)]
-    for shard in made:
-        assert await shard.report() is not None
+async def coordinators(cluster: Cluster, count: int = 2) -> list[FakeCoordinator]:
+    made = [FakeCoordinator(cluster, f"coordinator{n}", skew_s=1000.0 * n) for n in range(count)]
+    for coordinator in made:
+        assert await coordinator.report() is not None
     return made
 
 
 async def test_a_closed_scope_is_decided_here_and_successes_alone_are_reported_later_and_clipped(cluster: Cluster) -> None:
-    (shard,) = await shards(cluster, 1)
+    (coordinator,) = await coordinators(cluster, 1)
     for _ in range(500):
-        permit = shard.leave()
+        permit = coordinator.leave()
         assert isinstance(permit, LocalPermit)
-        shard.end(permit, "success")
-    assert shard.wakes == 2  # the first leave, the first success
-    assert await shard.report() is None
-    assert shard.breakers.next_report_at(shard.now_s) == shard.now_s + 0.1
+        coordinator.end(permit, "success")
+    assert coordinator.wakes == 2  # the first leave, the first success
+    assert await coordinator.report() is None
+    assert coordinator.breakers.next_report_at(coordinator.now_s) == coordinator.now_s + 0.1
     cluster.clock.now_s += 0.1
-    sent = await shard.report()
+    sent = await coordinator.report()
     assert sent is not None
     assert [len(one.outcomes) for one in sent.scopes] == [POLICY.window]
-    assert sent.scopes[0].outcomes[-1][0] == "shard0/500"
-    assert shard.breakers.next_report_at(shard.now_s) is None
+    assert sent.scopes[0].outcomes[-1][0] == "coordinator0/500"
+    assert coordinator.breakers.next_report_at(coordinator.now_s) is None
 
 
 async def test_a_healthy_scope_reports_one_success_and_is_not_written_until_something_fails(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
+    one, two = await coordinators(cluster)
 
     async def succeed() -> int:
         """How many of a hundred successes are reported."""
@@ -126,7 +126,7 @@ async def test_a_healthy_scope_reports_one_success_and_is_not_written_until_some
 
 
 async def test_successes_that_were_not_reported_still_count_between_failures_here(cluster: Cluster) -> None:
-    (one,) = await shards(cluster, 1)
+    (one,) = await coordinators(cluster, 1)
     for _ in range(3 * POLICY.window):
         one.fail(POLICY.failure_threshold - 1)
         for _ in range(2 * POLICY.window):
@@ -137,19 +137,19 @@ async def test_successes_that_were_not_reported_still_count_between_failures_her
 
 
 async def test_a_failure_is_told_at_once_with_the_successes_before_it_in_their_order(cluster: Cluster) -> None:
-    (shard,) = await shards(cluster, 1)
+    (coordinator,) = await coordinators(cluster, 1)
     for outcome in ("success", "failure", "success", "failure"):
-        shard.end(shard.leave(), outcome)
-    sent = await shard.report()
+        coordinator.end(coordinator.leave(), outcome)
+    sent = await coordinator.report()
     assert sent is not None
     assert [failed for _, _, failed in sent.scopes[0].outcomes] == [False, True, False, True]
 
 
 async def test_a_cascade_over_two_coordinators_opens_the_scope_in_both_within_the_attempts_in_flight(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
-    flying = [(shard, shard.leave(f"run{n}")) for n in range(2) for shard in (one, two)]
-    for shard, permit in flying:
-        shard.end(permit, "failure")
+    one, two = await coordinators(cluster)
+    flying = [(coordinator, coordinator.leave(f"run{n}")) for n in range(2) for coordinator in (one, two)]
+    for coordinator, permit in flying:
+        coordinator.end(permit, "failure")
     assert (one.state, two.state) == (CLOSED, CLOSED)  # two failures each: neither knows of the other's
     await one.report()
     await two.report()
@@ -159,9 +159,9 @@ async def test_a_cascade_over_two_coordinators_opens_the_scope_in_both_within_th
     assert cluster.clock.now_s <= 1001.0
     await one.report()
     assert one.state is OPEN
-    for shard in (one, two):
-        assert all(isinstance(shard.ask(f"run{n}"), PermitDenied) for n in range(1000))
-        other = shard.ask(scope="report/review")
+    for coordinator in (one, two):
+        assert all(isinstance(coordinator.ask(f"run{n}"), PermitDenied) for n in range(1000))
+        other = coordinator.ask(scope="report/review")
         assert isinstance(other, PermitGranted)
     denied = two.ask()
     assert isinstance(denied, PermitDenied)
@@ -169,7 +169,7 @@ async def test_a_cascade_over_two_coordinators_opens_the_scope_in_both_within_th
 
 
 async def test_a_scope_opens_here_at_once_while_the_actor_is_down_and_its_word_holds_when_it_comes(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
+    one, two = await coordinators(cluster)
     for _ in range(4):
         two.end(two.leave(), "success")
     one.fail(3)
@@ -187,27 +187,27 @@ async def test_a_scope_opens_here_at_once_while_the_actor_is_down_and_its_word_h
 
 async def test_an_older_word_does_not_close_what_was_opened_here_but_one_that_has_heard_why_does(cluster: Cluster) -> None:
     lenient = BreakerPolicy(failure_threshold=3, runs_min=2)
-    shard, other = (Shard(cluster, name, policy=lenient) for name in ("one", "two"))
-    for each in (shard, other):
+    coordinator, other = (FakeCoordinator(cluster, name, policy=lenient) for name in ("one", "two"))
+    for each in (coordinator, other):
         await each.report()
-    shard.end(shard.leave("a"), "failure")
-    data = shard.breakers.take_report(shard.now_s)
-    reply = await shard.peer.call("report", data)
+    coordinator.end(coordinator.leave("a"), "failure")
+    data = coordinator.breakers.take_report(coordinator.now_s)
+    reply = await coordinator.peer.call("report", data)
     for run in ("a", "b"):
-        shard.end(shard.leave(run), "failure")
-    assert shard.state is OPEN
-    shard.breakers.reported(reply, shard.now_s)
-    assert shard.state is OPEN
+        coordinator.end(coordinator.leave(run), "failure")
+    assert coordinator.state is OPEN
+    coordinator.breakers.reported(reply, coordinator.now_s)
+    assert coordinator.state is OPEN
     other.end(other.leave("c"), "success")  # heard between the failures: for the cluster they are not in a row
     cluster.clock.now_s += 0.1
     await other.report()
-    await shard.report()
-    assert shard.state is CLOSED
-    assert isinstance(shard.ask(), PermitGranted)
+    await coordinator.report()
+    assert coordinator.state is CLOSED
+    assert isinstance(coordinator.ask(), PermitGranted)
 
 
 async def test_after_the_cooldown_one_question_goes_out_and_the_others_come_back_within_two_seconds(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
+    one, two = await coordinators(cluster)
     one.fail(3)
     await one.report()
     cluster.clock.now_s += 1.0
@@ -215,7 +215,7 @@ async def test_after_the_cooldown_one_question_goes_out_and_the_others_come_back
     cluster.clock.now_s += 0.1
     await two.report()
     cluster.clock.now_s += 10.0
-    answers = [shard.ask(f"run{n}") for n in range(50) for shard in (one, two)]
+    answers = [coordinator.ask(f"run{n}") for n in range(50) for coordinator in (one, two)]
     assert answers.count(None) == 2
     delays = [one.now_s + 1000.0 * (n % 2) for n in range(100)]
     waits = [answer.retry_at - now_s for answer, now_s in zip(answers, delays, strict=True) if isinstance(answer, PermitDenied)]
@@ -238,7 +238,7 @@ async def test_after_the_cooldown_one_question_goes_out_and_the_others_come_back
 
 
 async def test_a_question_about_a_scope_that_is_closed_by_now_is_answered_with_leave(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
+    one, two = await coordinators(cluster)
     one.fail(3)
     two.fail(3)
     await one.report()
@@ -257,10 +257,10 @@ async def test_a_question_about_a_scope_that_is_closed_by_now_is_answered_with_l
 
 
 async def test_a_failed_probe_opens_the_scope_for_another_cooldown_everywhere(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
-    for shard in (one, two):
-        shard.fail(3)
-        await shard.report()
+    one, two = await coordinators(cluster)
+    for coordinator in (one, two):
+        coordinator.fail(3)
+        await coordinator.report()
     cluster.clock.now_s += 10.0
     assert one.ask() is None
     (granted,) = await one.question()
@@ -268,17 +268,17 @@ async def test_a_failed_probe_opens_the_scope_for_another_cooldown_everywhere(cl
     one.end(granted.permit, "failure")
     await one.report()
     await two.report()
-    for shard in (one, two):
-        denied = shard.ask()
+    for coordinator in (one, two):
+        denied = coordinator.ask()
         assert isinstance(denied, PermitDenied)
-        assert denied.retry_at == shard.now_s + 10.0
+        assert denied.retry_at == coordinator.now_s + 10.0
 
 
 async def test_the_probe_under_way_outlives_the_actor_and_a_lost_one_is_given_up(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
-    for shard in (one, two):
-        shard.fail(3)
-        await shard.report()
+    one, two = await coordinators(cluster)
+    for coordinator in (one, two):
+        coordinator.fail(3)
+        await coordinator.report()
     cluster.clock.now_s += 10.0
     assert one.ask() is None
     data = one.breakers.take_questions()
@@ -302,7 +302,7 @@ async def test_the_probe_under_way_outlives_the_actor_and_a_lost_one_is_given_up
 
 
 async def test_a_coordinator_that_was_cut_off_catches_up_with_its_first_report(cluster: Cluster) -> None:
-    one, two = await shards(cluster)
+    one, two = await coordinators(cluster)
     early = two.leave()
     one.fail(3)
     await one.report()
@@ -317,7 +317,7 @@ async def test_a_coordinator_that_was_cut_off_catches_up_with_its_first_report(c
     assert two.state is OPEN
     await two.report()
     assert two.state is CLOSED  # failures of a generation that is over have opened nothing
-    assert two.leave() == LocalPermit(SCOPE, one.leave().generation, "shard1/4", "run")  # type: ignore[attr-defined]
+    assert two.leave() == LocalPermit(SCOPE, one.leave().generation, "coordinator1/4", "run")  # type: ignore[attr-defined]
     cluster.restart()
     one.fail(3)
     await one.report()
@@ -329,53 +329,53 @@ async def test_a_coordinator_that_was_cut_off_catches_up_with_its_first_report(c
 
 
 async def test_while_a_scope_is_open_the_coordinator_asks_for_updates_without_anything_to_tell(cluster: Cluster) -> None:
-    (shard,) = await shards(cluster, 1)
-    assert shard.breakers.next_report_at(shard.now_s) is None
-    shard.fail(3)
-    await shard.report()
-    assert shard.breakers.next_report_at(shard.now_s) == shard.now_s + 1.0
+    (coordinator,) = await coordinators(cluster, 1)
+    assert coordinator.breakers.next_report_at(coordinator.now_s) is None
+    coordinator.fail(3)
+    await coordinator.report()
+    assert coordinator.breakers.next_report_at(coordinator.now_s) == coordinator.now_s + 1.0
     cluster.clock.now_s += 10.0
-    sent = await shard.report()
+    sent = await coordinator.report()
     assert sent is not None
     assert sent.watched == (SCOPE,)
-    assert shard.breakers.next_report_at(shard.now_s) == shard.now_s + 0.5
+    assert coordinator.breakers.next_report_at(coordinator.now_s) == coordinator.now_s + 0.5
 
 
 async def test_an_actor_that_cannot_be_asked_is_asked_again_later(cluster: Cluster) -> None:
-    (shard,) = await shards(cluster, 1)
-    shard.fail(3)
+    (coordinator,) = await coordinators(cluster, 1)
+    coordinator.fail(3)
     cluster.clock.now_s += 10.0
-    assert shard.ask() is None
-    assert shard.breakers.take_questions() is not None
-    assert shard.breakers.take_questions() is None
-    (event,) = shard.breakers.give_up(shard.now_s)
+    assert coordinator.ask() is None
+    assert coordinator.breakers.take_questions() is not None
+    assert coordinator.breakers.take_questions() is None
+    (event,) = coordinator.breakers.give_up(coordinator.now_s)
     assert isinstance(event, PermitDenied)
-    assert isinstance(shard.ask(), PermitDenied)
+    assert isinstance(coordinator.ask(), PermitDenied)
     cluster.clock.now_s += 1.0
-    assert shard.ask() is None
+    assert coordinator.ask() is None
 
 
 async def test_buffers_are_bounded_while_the_actor_is_away(cluster: Cluster) -> None:
     policy = BreakerPolicy(failure_threshold=3, runs_min=9, scopes_max=4)
-    shard = Shard(cluster, "one", policy=policy, timings=BreakerTimings(report_outcomes_max=100))
+    coordinator = FakeCoordinator(cluster, "one", policy=policy, timings=BreakerTimings(report_outcomes_max=100))
     for n in range(2000):
-        shard.end(shard.leave("run", scope=f"scope{n % 8}"), "success" if n % 3 else "failure")
-    total, sent = 0, await shard.report()
+        coordinator.end(coordinator.leave("run", scope=f"scope{n % 8}"), "success" if n % 3 else "failure")
+    total, sent = 0, await coordinator.report()
     while sent is not None and sent.scopes:
         assert sum(len(one.outcomes) for one in sent.scopes) <= 100 + 4 * policy.window
         total += sum(len(one.outcomes) for one in sent.scopes)
-        sent = await shard.report()
+        sent = await coordinator.report()
     assert 0 < total <= 4 * 4 * policy.window
 
 
 async def test_a_clock_that_goes_back_delays_by_one_cooldown_at_most(cluster: Cluster) -> None:
-    (shard,) = await shards(cluster, 1)
-    shard.fail(3)
-    shard.ahead_s -= 500.0
-    denied = shard.ask()
+    (coordinator,) = await coordinators(cluster, 1)
+    coordinator.fail(3)
+    coordinator.skew_s -= 500.0
+    denied = coordinator.ask()
     assert isinstance(denied, PermitDenied)
-    assert denied.retry_at <= shard.now_s + 10.0
-    assert shard.breakers.next_report_at(shard.now_s) is not None
+    assert denied.retry_at <= coordinator.now_s + 10.0
+    assert coordinator.breakers.next_report_at(coordinator.now_s) is not None
 
 
 # --- laws over random interleavings ----------------------------------------------------------------------------------------
@@ -392,8 +392,8 @@ class ClusterLaws(RuleBasedStateMachine):
         super().__init__()
         self.runner = asyncio.Runner()
         self.cluster = self.runner.run(self._made())
-        self.shards = [Shard(self.cluster, f"shard{n}", ahead_s=50.0 * n, policy=_LAW_POLICY) for n in range(3)]
-        self.held: list[tuple[Shard, object]] = []
+        self.coordinators = [FakeCoordinator(self.cluster, f"coordinator{n}", skew_s=50.0 * n, policy=_LAW_POLICY) for n in range(3)]
+        self.held: list[tuple[FakeCoordinator, object]] = []
         self.probes: dict[int, Permit] = {}
         self.over: set[int] = set()
         self.replies: dict[tuple[str, str], bytes] = {}  # (coordinator, method) -> what is on its way back
@@ -407,8 +407,8 @@ class ClusterLaws(RuleBasedStateMachine):
         finally:
             self.runner.close()
 
-    def sent(self, shard: Shard, method: str, data: bytes) -> bytes:
-        reply: bytes = self.runner.run(shard.peer.call(method, data))
+    def sent(self, coordinator: FakeCoordinator, method: str, data: bytes) -> bytes:
+        reply: bytes = self.runner.run(coordinator.peer.call(method, data))
         if method == "report":
             self.over |= {one.permit.number for one in decode(data, Report).settled}
             return reply
@@ -417,61 +417,61 @@ class ClusterLaws(RuleBasedStateMachine):
                 self.probes[permit.number] = permit
         return reply
 
-    @rule(shard=st.integers(0, 2), run=st.sampled_from("ab"), scope=st.sampled_from(_SCOPES))
-    def ask(self, shard: int, run: str, scope: str) -> None:
-        asker = self.shards[shard]
+    @rule(coordinator=st.integers(0, 2), run=st.sampled_from("ab"), scope=st.sampled_from(_SCOPES))
+    def ask(self, coordinator: int, run: str, scope: str) -> None:
+        asker = self.coordinators[coordinator]
         self.take(asker, asker.ask(run, scope))
 
-    def take(self, shard: Shard, event: Event | None) -> None:
+    def take(self, coordinator: FakeCoordinator, event: Event | None) -> None:
         if isinstance(event, PermitGranted):
-            self.held.append((shard, event.permit))
+            self.held.append((coordinator, event.permit))
         elif isinstance(event, PermitDenied):
-            assert event.retry_at > shard.now_s
+            assert event.retry_at > coordinator.now_s
 
     @rule(data=st.data(), outcome=st.sampled_from(["failure", "failure", "success", "released"]), keep=st.booleans())
     def settle(self, data: st.DataObject, outcome: str, keep: bool) -> None:
         if self.held:
             index = data.draw(st.integers(0, len(self.held) - 1))
-            shard, permit = self.held[index] if keep else self.held.pop(index)
-            shard.end(permit, outcome)
+            coordinator, permit = self.held[index] if keep else self.held.pop(index)
+            coordinator.end(permit, outcome)
 
-    @rule(shard=st.integers(0, 2), is_lost=_SELDOM, is_late=_SELDOM)
-    def report(self, shard: int, is_lost: bool, is_late: bool) -> None:
-        self.exchange(self.shards[shard], "report", is_lost, is_late)
+    @rule(coordinator=st.integers(0, 2), is_lost=_SELDOM, is_late=_SELDOM)
+    def report(self, coordinator: int, is_lost: bool, is_late: bool) -> None:
+        self.exchange(self.coordinators[coordinator], "report", is_lost, is_late)
 
-    @rule(shard=st.integers(0, 2), scope=st.sampled_from(_SCOPES), is_lost=_SELDOM, is_late=_SELDOM)
-    def question(self, shard: int, scope: str, is_lost: bool, is_late: bool) -> None:
-        self.ask(shard, "a", scope)
-        self.exchange(self.shards[shard], "acquire", is_lost, is_late)
+    @rule(coordinator=st.integers(0, 2), scope=st.sampled_from(_SCOPES), is_lost=_SELDOM, is_late=_SELDOM)
+    def question(self, coordinator: int, scope: str, is_lost: bool, is_late: bool) -> None:
+        self.ask(coordinator, "a", scope)
+        self.exchange(self.coordinators[coordinator], "acquire", is_lost, is_late)
 
-    def exchange(self, shard: Shard, method: str, is_lost: bool, is_late: bool) -> None:
+    def exchange(self, coordinator: FakeCoordinator, method: str, is_lost: bool, is_late: bool) -> None:
         """Send what is due, or again what is under way; the reply comes now, later, or never."""
-        breakers, key = shard.breakers, (shard.name, method)
+        breakers, key = coordinator.breakers, (coordinator.name, method)
         reply = self.replies.pop(key, None)
         if reply is None:
             if method == "report":
-                data = breakers.report_in_flight or breakers.take_report(shard.now_s)
+                data = breakers.report_in_flight or breakers.take_report(coordinator.now_s)
             else:
                 data = breakers.questions_in_flight or breakers.take_questions() or b""
             if not data:
                 return
-            reply = self.sent(shard, method, data)
+            reply = self.sent(coordinator, method, data)
         if is_lost:
             return
         if is_late:
             self.replies[key] = reply
         elif method == "report":
-            breakers.reported(reply, shard.now_s)
+            breakers.reported(reply, coordinator.now_s)
         else:
-            for event in breakers.answered(reply, shard.now_s):
-                self.take(shard, event)
+            for event in breakers.answered(reply, coordinator.now_s):
+                self.take(coordinator, event)
 
-    @rule(shard=st.integers(0, 2), scope=st.sampled_from(_SCOPES))
-    def cascade(self, shard: int, scope: str) -> None:
-        event = self.shards[shard].ask("a", scope)
+    @rule(coordinator=st.integers(0, 2), scope=st.sampled_from(_SCOPES))
+    def cascade(self, coordinator: int, scope: str) -> None:
+        event = self.coordinators[coordinator].ask("a", scope)
         if isinstance(event, PermitGranted):
-            self.shards[shard].end(event.permit, "failure")
-            self.exchange(self.shards[shard], "report", False, False)
+            self.coordinators[coordinator].end(event.permit, "failure")
+            self.exchange(self.coordinators[coordinator], "report", False, False)
 
     @rule(passed_s=st.sampled_from([0.1, 1.0, 4.0, 5.0, 5.0]))
     def wait(self, passed_s: float) -> None:
@@ -487,7 +487,7 @@ class ClusterLaws(RuleBasedStateMachine):
         self.cluster.restart()
 
     def tripped(self) -> list[object]:
-        reader = Shard(self.cluster, "reader", policy=_LAW_POLICY)
+        reader = FakeCoordinator(self.cluster, "reader", policy=_LAW_POLICY)
         for scope in _SCOPES:
             reader.breakers._open.add(scope)
             reader.breakers._meet(scope)
@@ -502,22 +502,24 @@ class ClusterLaws(RuleBasedStateMachine):
         assert len(live) == len(set(live))
 
     @invariant()
-    def leave_is_given_only_where_the_shard_thinks_that_the_scope_is_closed(self) -> None:
-        for shard in self.shards:
-            for name, found in shard.breakers._scopes.items():
-                assert (found.open_until_s is not None) == (name in shard.breakers._open)
+    def leave_is_given_only_where_the_coordinator_thinks_that_the_scope_is_closed(self) -> None:
+        for coordinator in self.coordinators:
+            for name, found in coordinator.breakers._scopes.items():
+                assert (found.open_until_s is not None) == (name in coordinator.breakers._open)
 
     def everything_closes_in_the_end(self) -> None:
         for _ in range(60):
-            for shard, permit in self.held:
-                shard.end(permit, "success")
+            for coordinator, permit in self.held:
+                coordinator.end(permit, "success")
             self.held.clear()
-            for shard in self.shards:
-                self.exchange(shard, "acquire", False, False)
-                self.exchange(shard, "report", False, False)
+            for coordinator in self.coordinators:
+                self.exchange(coordinator, "acquire", False, False)
+                self.exchange(coordinator, "report", False, False)
                 for scope in _SCOPES:
-                    self.take(shard, shard.ask("run", scope))
-            if all(shard.breakers.state(scope, shard.now_s) is CLOSED for shard in self.shards for scope in _SCOPES):
+                    self.take(coordinator, coordinator.ask("run", scope))
+            if all(
+                coordinator.breakers.state(scope, coordinator.now_s) is CLOSED for coordinator in self.coordinators for scope in _SCOPES
+            ):
                 return
             self.cluster.clock.now_s += 2.0
         raise AssertionError("a scope stays open though nothing fails any more")
@@ -531,7 +533,7 @@ TestClusterLaws.settings = settings(max_examples=40, stateful_step_count=40)
 
 
 async def test_what_one_coordinator_says_about_a_scope_holds_for_all_as_soon_as_they_listen(cluster: Cluster) -> None:
-    first, second = await shards(cluster)
+    first, second = await coordinators(cluster)
     listening = asyncio.create_task(cluster.actor.changes(second.breakers.listen()))
     await asyncio.sleep(0)
     first.breakers.shut(SCOPE, 3600.0, first.now_s)
@@ -543,18 +545,18 @@ async def test_what_one_coordinator_says_about_a_scope_holds_for_all_as_soon_as_
         second.breakers.apply_changes(await listening, second.now_s)
     assert (first.state, second.state) == (OPEN, OPEN)
     cluster.clock.now_s += 3599.0
-    for shard in (first, second):
-        answer = shard.ask()
+    for coordinator in (first, second):
+        answer = coordinator.ask()
         assert isinstance(answer, PermitDenied)
-        assert answer.retry_at == pytest.approx(shard.now_s + 1.0)
+        assert answer.retry_at == pytest.approx(coordinator.now_s + 1.0)
     cluster.clock.now_s += 2.0
     assert (first.ask(), second.ask()) == (None, None)  # the actor says who may try
-    granted = [event for shard in (first, second) for event in await shard.question()]
+    granted = [event for coordinator in (first, second) for event in await coordinator.question()]
     assert sorted(type(event).__name__ for event in granted) == ["PermitDenied", "PermitGranted"]
 
 
 async def test_a_word_about_a_scope_is_not_undone_by_an_update_from_before_it(cluster: Cluster) -> None:
-    first, second = await shards(cluster)
+    first, second = await coordinators(cluster)
     first.fail(3)
     await first.report()
     second.breakers.apply_changes(await cluster.actor.changes(second.breakers.listen()), second.now_s)
@@ -574,7 +576,7 @@ async def test_a_word_about_a_scope_is_not_undone_by_an_update_from_before_it(cl
 
 async def test_who_listens_is_answered_in_the_end_also_without_notifications() -> None:
     quiet = Cluster(BreakerSettings(write_every_s=0.02, store_wait_s=0.5, listen_s=0.05))
-    (shard,) = await shards(quiet, 1)
+    (coordinator,) = await coordinators(quiet, 1)
     async with asyncio.timeout(5):
-        shard.breakers.apply_changes(await quiet.actor.changes(shard.breakers.listen()), shard.now_s)
-    assert shard.state is CLOSED
+        coordinator.breakers.apply_changes(await quiet.actor.changes(coordinator.breakers.listen()), coordinator.now_s)
+    assert coordinator.state is CLOSED

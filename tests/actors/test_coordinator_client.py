@@ -39,10 +39,10 @@ from tests.actors.local_cluster import until
 COMPILED = compiled([Step("a", str)])
 
 
-class Shard:
+class FakeCoordinator:
     """What a coordinator says, as a test has it."""
 
-    name = "shard"
+    name = "coordinator"
 
     def __init__(self) -> None:
         self.session = "one"
@@ -71,148 +71,148 @@ def subscription(run_id: str, *, listening: bool = False) -> Subscription:
     return Subscription(RunSubmission(run_id, b"", None, listening), asyncio.get_running_loop().create_future())
 
 
-def link_to(shard: Shard, **words: Any) -> CoordinatorClient:
-    return CoordinatorClient("client", shard, pauses_s=(0.001,), **words)
+def client_of(peer: FakeCoordinator, **words: Any) -> CoordinatorClient:
+    return CoordinatorClient("client", peer, pauses_s=(0.001,), **words)
 
 
 async def test_what_was_taken_in_before_the_first_answer_of_another_session_is_submitted_again() -> None:
-    shard = Shard()
-    link, run = link_to(shard), subscription("run")
-    link.follow(run)
+    peer = FakeCoordinator()
+    client, run = client_of(peer), subscription("run")
+    client.follow(run)
     await run.accepted
-    shard.session = "two"
-    await until(lambda: len(shard.submitted) == 2, "it is submitted again")
-    shard.notifications = [Outcome("run", "succeeded")]
+    peer.session = "two"
+    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
+    peer.notifications = [Outcome("run", "succeeded")]
     assert (await run.ended).status == "succeeded"
-    await link.close()
+    await client.close()
 
 
 async def test_only_a_coordinator_that_was_restarted_is_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
-    shard = Shard()
-    shard.session = "process1.1"
-    link, run = link_to(shard), subscription("run")
-    link.follow(run)
+    peer = FakeCoordinator()
+    peer.session = "process1.1"
+    client, run = client_of(peer), subscription("run")
+    client.follow(run)
     await run.accepted
-    shard.session = "process1.2"  # this program had left for a moment
-    await until(lambda: len(shard.submitted) == 2, "it is submitted again")
+    peer.session = "process1.2"  # this program had left for a moment
+    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
     assert not caplog.records
-    shard.session = "process2.1"
-    await until(lambda: len(shard.submitted) == 3, "it is submitted once more")
-    assert "shard was restarted; 1 of its runs are submitted again" in caplog.text
-    await link.close()
+    peer.session = "process2.1"
+    await until(lambda: len(peer.submitted) == 3, "it is submitted once more")
+    assert "coordinator was restarted; 1 of its runs are submitted again" in caplog.text
+    await client.close()
 
 
 async def test_a_notification_that_comes_twice_is_taken_once() -> None:
-    shard, heard = Shard(), []
-    link, run = link_to(shard), subscription("run")
+    peer, heard = FakeCoordinator(), []
+    client, run = client_of(peer), subscription("run")
     run.on_waiting = heard.append
-    link.follow(run)
-    shard.notifications = [Outcome("run", "waiting")]
+    client.follow(run)
+    peer.notifications = [Outcome("run", "waiting")]
     await until(lambda: heard, "the notice")
     await asyncio.sleep(0.02)
     assert len(heard) == 1
-    await link.close()
+    await client.close()
 
 
 async def test_a_full_coordinator_is_asked_again() -> None:
-    shard = Shard()
+    peer = FakeCoordinator()
     full = {"times": 3}
 
     def accept(one: RunSubmission) -> SubmissionAccepted:
         full["times"] -= 1
         return SubmissionAccepted(one.run_id, True) if full["times"] < 0 else SubmissionAccepted(one.run_id, False, COORDINATOR_FULL)
 
-    shard.accept = accept
-    link, run = link_to(shard), subscription("run")
-    link.follow(run)
+    peer.accept = accept
+    client, run = client_of(peer), subscription("run")
+    client.follow(run)
     assert (await run.accepted).created
-    assert len(shard.submitted) == 4
-    await link.close()
+    assert len(peer.submitted) == 4
+    await client.close()
 
 
 async def test_one_of_two_that_follow_a_run_may_leave() -> None:
-    shard = Shard()
-    link, one, other = link_to(shard), subscription("run"), subscription("run")
-    link.follow(one)
-    link.follow(other)
+    peer = FakeCoordinator()
+    client, one, other = client_of(peer), subscription("run"), subscription("run")
+    client.follow(one)
+    client.follow(other)
     await one.accepted
-    link.forget(one)
-    shard.notifications = [Outcome("run", "succeeded")]
+    client.forget(one)
+    peer.notifications = [Outcome("run", "succeeded")]
     assert (await other.ended).status == "succeeded"
     assert not one.ended.done()
-    await link.close()
+    await client.close()
 
 
 async def test_who_listens_is_not_done_before_it_was_attached() -> None:
-    shard, heard = Shard(), []
-    link, one, other = link_to(shard), subscription("run"), subscription("run", listening=True)
+    peer, heard = FakeCoordinator(), []
+    client, one, other = client_of(peer), subscription("run"), subscription("run", listening=True)
     other.on_attached, other.on_waiting = heard.append, heard.append
-    link.follow(one)
+    client.follow(one)
     await one.accepted
-    link.follow(other)
-    shard.notifications = [Outcome("run", "waiting"), Outcome("run", "succeeded")]
+    client.follow(other)
+    peer.notifications = [Outcome("run", "waiting"), Outcome("run", "succeeded")]
     await one.ended
     await other.accepted
     assert heard == []
     assert not other.ended.done()
-    shard.notifications += [SubscriptionStarted("run", 3), Outcome("run", "succeeded")]
+    peer.notifications += [SubscriptionStarted("run", 3), Outcome("run", "succeeded")]
     assert (await other.ended).status == "succeeded"
     assert heard == [SubscriptionStarted("run", 3)]
-    await link.close()
+    await client.close()
 
 
 async def test_who_listens_is_attached_anew_by_every_session() -> None:
-    shard = Shard()
-    link, run = link_to(shard), subscription("run", listening=True)
-    link.follow(run)
-    shard.notifications = [SubscriptionStarted("run", 3)]
+    peer = FakeCoordinator()
+    client, run = client_of(peer), subscription("run", listening=True)
+    client.follow(run)
+    peer.notifications = [SubscriptionStarted("run", 3)]
     await until(lambda: run.is_attached, "it is attached")
-    shard.session, shard.notifications = "two", [Outcome("run", "succeeded")]
-    await until(lambda: len(shard.submitted) == 2, "it is submitted again")
+    peer.session, peer.notifications = "two", [Outcome("run", "succeeded")]
+    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
     await asyncio.sleep(0.01)
     assert not run.ended.done()
-    shard.notifications += [SubscriptionStarted("run", 5), Outcome("run", "succeeded")]
+    peer.notifications += [SubscriptionStarted("run", 5), Outcome("run", "succeeded")]
     assert (await run.ended).status == "succeeded"
-    await link.close()
+    await client.close()
 
 
 async def test_a_coordinator_that_stays_away_fails_its_runs() -> None:
-    shard = Shard()
-    shard.is_gone = True
-    link, run = link_to(shard, lost_s_max=0.01), subscription("run")
-    link.follow(run)
+    peer = FakeCoordinator()
+    peer.is_gone = True
+    client, run = client_of(peer, lost_s_max=0.01), subscription("run")
+    client.follow(run)
     with pytest.raises(StoreUnavailable, match="resumed on another cluster"):
         await run.accepted
-    await link.close()
+    await client.close()
 
 
 async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
-    shard = Shard()
-    link = link_to(shard)
+    peer = FakeCoordinator()
+    client = client_of(peer)
     for run_id in ("one", "two", "three"):
         run = subscription(run_id)
-        link.follow(run)
+        client.follow(run)
         await run.accepted
-        shard.notifications = [*shard.notifications, Outcome(run_id, "succeeded")]
+        peer.notifications = [*peer.notifications, Outcome(run_id, "succeeded")]
         assert (await run.ended).status == "succeeded"
-    await link.close()
+    await client.close()
 
 
 async def test_a_link_that_is_closed_fails_what_was_followed_and_follows_nothing_more() -> None:
-    link, run, late = link_to(Shard()), subscription("run"), subscription("late")
-    link.follow(run)
+    client, run, late = client_of(FakeCoordinator()), subscription("run"), subscription("late")
+    client.follow(run)
     await run.accepted
-    await link.close()
-    link.follow(late)
+    await client.close()
+    client.follow(late)
     for future in (run.ended, late.ended, late.accepted):
         with pytest.raises(StoreUnavailable, match="closed"):
             await future
 
 
-def cluster_of(shard: Shard) -> Cluster:
+def cluster_of(peer: FakeCoordinator) -> Cluster:
     """What a program has of a cluster with one coordinator."""
     cluster = Cluster(coordinator_settings(settings_of(workers=1)), None, owns_ray=False)
-    cluster._coordinator_clients = [link_to(shard)]
+    cluster._coordinator_clients = [client_of(peer)]
     return cluster
 
 
@@ -224,10 +224,10 @@ def coordinator_of(cluster: Cluster, definition: bytes = b"") -> ClusterCoordina
 
 
 async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end() -> None:
-    shard, tasks = Shard(), [Task("goal", id=name) for name in ("one", "two", "three")]
-    shard.notifications = [Outcome("one", "succeeded")]
+    peer, tasks = FakeCoordinator(), [Task("goal", id=name) for name in ("one", "two", "three")]
+    peer.notifications = [Outcome("one", "succeeded")]
     for at_a_time in (3, 2, 1):
-        cluster = cluster_of(shard)
+        cluster = cluster_of(peer)
         results = aiter(cluster.map(coordinator_of(cluster), tasks, at_a_time=at_a_time))
         async with asyncio.timeout(WAIT_S):
             assert (await anext(results)).status == "succeeded"
@@ -240,13 +240,13 @@ async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end(
 
 
 async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_not_cancelled() -> None:
-    shard = Shard()
-    cluster = cluster_of(shard)
+    peer = FakeCoordinator()
+    cluster = cluster_of(peer)
     coordinator = coordinator_of(cluster)
     async with asyncio.timeout(WAIT_S):
         handle = await coordinator.submit(Task("goal", id="submitted"))
         result = asyncio.create_task(coordinator.run(Task("goal", id="run")))
-        await until(lambda: "run" in shard.submitted, "it is submitted")
+        await until(lambda: "run" in peer.submitted, "it is submitted")
         cluster.close()
         assert (await result).status == "waiting"
         with pytest.raises(StoreUnavailable, match="closed"):
@@ -254,14 +254,14 @@ async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_n
 
 
 def test_handles_look_at_a_run_with_the_code_that_follows_it() -> None:
-    with cluster_of(Shard()) as cluster:
+    with cluster_of(FakeCoordinator()) as cluster:
         old, same, new = (coordinator_of(cluster, definition) for definition in (b"old", b"old", b"new"))
         assert cluster.on_its_loop(old) is cluster.on_its_loop(same)
         assert cluster.on_its_loop(new).compiled is new.compiled
 
 
 def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> None:
-    cluster, begun, may_end, ended = cluster_of(Shard()), threading.Event(), threading.Event(), []
+    cluster, begun, may_end, ended = cluster_of(FakeCoordinator()), threading.Event(), threading.Event(), []
 
     async def close() -> None:
         begun.set()
@@ -282,9 +282,9 @@ PROGRAM = """
 import asyncio, threading
 from concurrent.futures import ThreadPoolExecutor
 from agentraft_ray.cluster import cluster
-from tests.actors.test_coordinator_client import Shard, cluster_of
+from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of
 
-left, closes = cluster_of(Shard()), threading.Event()
+left, closes = cluster_of(FakeCoordinator()), threading.Event()
 
 async def close():
     closes.set()

@@ -27,7 +27,7 @@ from tests.actors.local_cluster import LIMITS, SERVER, Client, LocalCluster, unt
 
 pytestmark = pytest.mark.server
 
-SHARD = names.coordinator("local", 0)
+COORDINATOR = names.coordinator("local", 0)
 STORE = names.store("local")
 WORKER = names.worker("local", "", 0)
 VERIFIER = names.verifier("local", 0)
@@ -95,7 +95,7 @@ async def test_a_killed_coordinator_continues_and_no_event_is_missed_or_doubled(
     result = asyncio.create_task(client.result(subscriber))
     for held in ("c", "e"):
         await until(lambda held=held: cluster.tally.count(held) >= 1, held)  # type: ignore[misc]
-        cluster.kill(SHARD)
+        cluster.kill(COORDINATOR)
         await until(lambda held=held: cluster.tally.count(held) >= 2, f"{held} again")  # type: ignore[misc]
         gates.of(held).set()
     assert (await result).success
@@ -110,9 +110,9 @@ async def test_a_restarted_coordinator_continues_at_once_and_without_its_client(
     compiled = client.host([quick("a"), gates.step("b")])
     await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
-    await client.links[0].close()
-    cluster.kill(SHARD)
-    await until(lambda: cluster.tally.count("b") == 2, "b again: the lease of the last life is revoked")
+    await client.coordinator_clients[0].close()
+    cluster.kill(COORDINATOR)
+    await until(lambda: cluster.tally.count("b") == 2, "b again: the lease of the last incarnation is revoked")
     gates.of("b").set()
     other = await cluster.client()
     assert (await other.run(compiled, "run", None)).success
@@ -123,11 +123,11 @@ async def test_a_coordinator_that_comes_back_knows_the_workers_that_came_after_i
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b", resources={"spot": 1}), quick("c")])
     group = names.group_of(None, None, {"spot": 1}, None)
-    await client.links[0].call("configure", {group: [WORKER]}, [])
+    await client.coordinator_clients[0].call("configure", {group: [WORKER]}, [])
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
-    cluster.kill(SHARD)
-    await until(lambda: cluster.tally.count("b") == 2, "b again, in a worker that the first life was told of")
+    cluster.kill(COORDINATOR)
+    await until(lambda: cluster.tally.count("b") == 2, "b again, in a worker that the first incarnation was told of")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")
@@ -144,7 +144,7 @@ async def test_a_coordinator_that_dies_around_a_write_loses_nothing(cluster: Loc
     def kill() -> None:
         seen["calls"] += 1
         if seen["calls"] == number:
-            cluster.kill(SHARD)
+            cluster.kill(COORDINATOR)
         else:
             cluster.faults.kill_at.append((*place, when, kill))
 
@@ -161,7 +161,7 @@ async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, m
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
-    losses[SHARD, method] = 2
+    losses[COORDINATOR, method] = 2
     assert (await client.run(compiled, "run", listens=True)).success
     assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
     assert cluster.tally.count("a") == 1
@@ -173,7 +173,7 @@ async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, m
 async def test_a_coordinator_may_die_while_it_answers_a_client(cluster: LocalCluster, method: str, when: str) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
-    cluster.faults.kill_at.append((SHARD, method, when, lambda: cluster.kill(SHARD)))
+    cluster.faults.kill_at.append((COORDINATOR, method, when, lambda: cluster.kill(COORDINATOR)))
     assert (await client.run(compiled, "run", listens=True)).success
     assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
     await cluster.check("run")
@@ -184,7 +184,7 @@ async def test_a_step_whose_worker_dies_runs_elsewhere_for_free(cluster: LocalCl
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3):
         await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
-        cluster.kill(cluster.tally.ran[-1].life)
+        cluster.kill(cluster.tally.ran[-1].actor)
     await until(lambda: len(cluster.tally.ran) == 4, "the third re-dispatch")
     gates.of("a").set()
     result = await client.result(subscriber)
@@ -198,7 +198,7 @@ async def test_a_step_that_loses_too_many_workers_has_failed(cluster: LocalClust
     subscriber = await client.submit(client.host([gates.step("a", max_retries=0)]), "run")
     for losses in (1, 2, 3, 4):
         await until(lambda losses=losses: len(cluster.tally.ran) == losses, "the step")  # type: ignore[misc]
-        cluster.kill(cluster.tally.ran[-1].life)
+        cluster.kill(cluster.tally.ran[-1].actor)
     result = await client.result(subscriber)
     assert result.error_kind == "MaxRetriesExceeded"
     assert len(cluster.tally.ran) == 4
@@ -214,7 +214,7 @@ async def test_workers_that_die_idle_cost_a_step_no_attempt(start: Start) -> Non
     await until(lambda: cluster.tally.ran, "the step")
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    await until(lambda: not any(peer.is_up for peer in cluster.actor(SHARD).pools[""]._peers), "all of them are missed")
+    await until(lambda: not any(peer.is_up for peer in cluster.actor(COORDINATOR).pools[""]._peers), "all of them are missed")
     for name in cluster.workers:
         cluster.begin(name)
     gates.of("a").set()
@@ -273,7 +273,7 @@ async def test_runs_start_and_continue_without_a_store_actor(cluster: LocalClust
 
 async def test_a_run_that_was_admitted_without_an_answer_does_not_stay_behind(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    store = cluster.lives[SHARD].actor.store
+    store = cluster.incarnations[COORDINATOR].actor.store
     admit_many = store.admit_many
 
     async def unanswered(admissions: list[NewRun]) -> list[StoreUnavailable]:
@@ -296,16 +296,16 @@ async def test_a_breaker_that_dies_stops_nothing(cluster: LocalCluster) -> None:
 
 
 async def test_another_coordinator_takes_over_from_one_that_stops_answering(start: Start) -> None:
-    cluster = await start(shards=2, limits=replace(LIMITS, lease_ttl_s=0.4))
+    cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     runs = [f"run{n}" for n in range(8)]
     followers = [await client.submit(compiled, run_id, listens=True) for run_id in runs]
-    frozen = cluster.shard_of(runs[0])
-    its_runs = [run_id for run_id in runs if cluster.shard_of(run_id) == frozen]
+    frozen = cluster.coordinator_of(runs[0])
+    its_runs = [run_id for run_id in runs if cluster.coordinator_of(run_id) == frozen]
     await until(lambda: cluster.tally.count("b") == len(runs), "b everywhere")
     zombie = cluster.freeze(frozen)
-    await until(lambda: all(cluster.tally.count("b", run_id) == 2 for run_id in its_runs), "the other shard takes over")
+    await until(lambda: all(cluster.tally.count("b", run_id) == 2 for run_id in its_runs), "the other coordinator takes over")
     gates.of("b").set()
     for run_id in its_runs:
         while (await cluster.state(run_id)).finished is None:
@@ -326,11 +326,11 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
     compiled = client.host([quick("a"), gates.step("b"), quick("c")])
     subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.count("b") == 1, "b")
-    zombie = cluster.freeze(SHARD)
-    cluster.replaced(SHARD)
+    zombie = cluster.freeze(COORDINATOR)
+    cluster.replaced(COORDINATOR)
     await until(lambda: cluster.tally.count("b") == 2, "the successor goes on")
     cluster.thaw(zombie)
-    await until(lambda: cluster.left == [SHARD], "the zombie's end")
+    await until(lambda: cluster.left == [COORDINATOR], "the zombie's end")
     gates.of("b").set()
     assert (await client.result(subscriber)).success
     assert_whole(client.events["run"], await logged_events(cluster, client, "run"), "run")
@@ -338,7 +338,7 @@ async def test_a_coordinator_that_was_replaced_while_it_hung_ends_itself(start: 
 
 
 async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each_others_runs_alone(start: Start) -> None:
-    cluster = await start(shards=4, limits=replace(LIMITS, lease_ttl_s=0.4))
+    cluster = await start(coordinators=4, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([gates.step("a"), quick("b")])
     runs = [f"run{n}" for n in range(8)]
@@ -356,16 +356,16 @@ async def test_coordinators_whose_leases_all_end_with_the_store_actor_leave_each
 
 
 async def test_runs_that_were_taken_over_are_not_lost_with_the_coordinator_that_took_them(start: Start) -> None:
-    cluster = await start(shards=2, limits=replace(LIMITS, lease_ttl_s=0.4))
+    cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
     client, gates = await cluster.client(), Gates()
     compiled = client.host([quick("a"), gates.step("b")])
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.count("b") == 1, "b")
-    first = cluster.shard_of("run")
+    first = cluster.coordinator_of("run")
     second = next(name for name in cluster.coordinators if name != first)
     await client.close()
     zombie = cluster.freeze(first)
-    await until(lambda: cluster.tally.count("b") == 2, "the other shard takes over")
+    await until(lambda: cluster.tally.count("b") == 2, "the other coordinator takes over")
     cluster.thaw(zombie)
     cluster.kill(second)
     await until(lambda: cluster.tally.count("b") == 3, "the run goes on")
@@ -391,14 +391,14 @@ async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its
     await client.submit(client.host([quick("a"), gates.step("b")]), "run")
     await until(lambda: lost.tally.count("b") == 1, "b")
     await client.close()
-    owner = lost.actor(SHARD).owner.id
-    for name in (SHARD, *lost.workers):
+    owner = lost.actor(COORDINATOR).owner.id
+    for name in (COORDINATOR, *lost.workers):
         lost.kill(name, again=False)
     successor = await start(cluster_id="c2", limits=limits)
     successor.tally = lost.tally
-    assert await successor.actor(SHARD).resume_all() == 0, "its lease still stands"
+    assert await successor.actor(COORDINATOR).resume_all() == 0, "its lease still stands"
     await until(lambda: passes() > limits.lease_ttl_s, "a lease's time")
-    await successor.actor(SHARD).store.revoke_lease(owner)
+    await successor.actor(COORDINATOR).store.revoke_lease(owner)
     await until(lambda: passes() and lost.tally.count("b") == 2, "the run goes on")
     gates.of("b").set()
     while (await successor.state("run")).finished is None:
@@ -432,7 +432,7 @@ async def test_what_waits_at_a_worker_for_a_dead_coordinator_does_not_begin_afte
     await until(lambda: cluster.tally.count("hold") == 1, "one of the two workers is held")
     followers += [await client.submit(short, run_id) for run_id in runs]
     await until(lambda: cluster.tally.count("b") >= 1, "the other one works")
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     await until(lambda: cluster.tally.count("hold") == 2, "the holder runs again")
     gates.of("hold").set()
     for subscriber in followers:
@@ -452,7 +452,7 @@ async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_aft
     holding, short = client.host([Step("hold", hold)]), client.host([quick("a")])
     followers = [await client.submit(holding, run_id) for run_id in ("one", "other")]
     await until(lambda: len(cluster.tally.ran) == 2, "both workers are held")
-    [holder] = [ran.life for ran in cluster.tally.ran if ran.run_id == "one"]
+    [holder] = [ran.actor for ran in cluster.tally.ran if ran.run_id == "one"]
     runs = [f"run{number}" for number in range(4)]
     followers += [await client.submit(short, run_id) for run_id in runs]
     await until(lambda: cluster.actor(holder)._jobs.queued, "some wait there")
@@ -471,8 +471,8 @@ async def test_nobody_is_served_by_a_coordinator_that_is_back_before_workers_for
     client, gates, was_open = await cluster.client(), Gates(), []
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
-    cluster.faults.kill_at.append((WORKER, "disown", "after", lambda: was_open.append(cluster.actor(SHARD)._is_open)))
-    cluster.kill(SHARD)
+    cluster.faults.kill_at.append((WORKER, "disown", "after", lambda: was_open.append(cluster.actor(COORDINATOR)._is_open)))
+    cluster.kill(COORDINATOR)
     gates.of("a").set()
     assert (await client.result(subscriber)).success
     assert was_open == [False]
@@ -485,9 +485,9 @@ async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_clust
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
     other = await start(cluster_id="c2", limits=limits)
-    await other.actor(SHARD).resume_all()
-    cluster.kill(SHARD)
-    await until(lambda: cluster.tally.count("a") == 2, "a again: the lease of the last life is revoked")
+    await other.actor(COORDINATOR).resume_all()
+    cluster.kill(COORDINATOR)
+    await until(lambda: cluster.tally.count("a") == 2, "a again: the lease of the last incarnation is revoked")
     gates.of("a").set()
     assert (await client.result(subscriber)).success
     await cluster.check("run")

@@ -63,7 +63,7 @@ class Engine:
         self.fault = LOST
 
 
-class Life:
+class RestartingActor:
     """An actor that comes back when it has ended, as seen by its callers."""
 
     def __init__(self, name: str = "engine") -> None:
@@ -95,29 +95,29 @@ class Life:
         return task.result()
 
 
-def engines_of(life: Life) -> ClusterEngines:
-    return ClusterEngines("client", "local", 1, lambda _: life, QUICK)
+def engines_of(peer: RestartingActor) -> ClusterEngines:
+    return ClusterEngines("client", "local", 1, lambda _: peer, QUICK)
 
 
 async def test_texts_come_back_as_scores_through_one_engine_for_all() -> None:
-    life = Life()
-    asked = engines_of(life)
+    peer = RestartingActor()
+    asked = engines_of(peer)
     many = [asyncio.create_task(asked.score(SETTINGS, ["x" * n])) for n in range(50)]
-    await until(lambda: life.engines and life.engines[0].open == 50, "all are under way at once")
-    life.engines[0].answers.set()
+    await until(lambda: peer.engines and peer.engines[0].open == 50, "all are under way at once")
+    peer.engines[0].answers.set()
     assert [one.probabilities for one in await asyncio.gather(*many)] == [[[float(n)]] for n in range(50)]
-    assert len(life.engines) == 1
+    assert len(peer.engines) == 1
     assert asked.wanted == (SETTINGS,)
 
 
 async def test_what_is_given_up_is_taken_back_from_the_engine() -> None:
-    life = Life()
-    asked = engines_of(life)
+    peer = RestartingActor()
+    asked = engines_of(peer)
     task = asyncio.create_task(asked.score(SETTINGS, ["long"]))
-    await until(lambda: life.engines and life.engines[0].open, "it is under way")
+    await until(lambda: peer.engines and peer.engines[0].open, "it is under way")
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
-    await until(lambda: life.engines[0].given_up == [["long"]], "the engine is told")
+    await until(lambda: peer.engines[0].given_up == [["long"]], "the engine is told")
 
 
 class Restarted:
@@ -131,7 +131,7 @@ class Restarted:
 
     async def call(self, method: str, *args: Any) -> Any:
         if method == "ping":
-            return encode(Pong("life", 4711, 0.0))
+            return encode(Pong("incarnation", 4711, 0.0))
         if method == "cancel":
             self.cancelled.set()
             return None
@@ -152,65 +152,65 @@ async def test_a_request_that_was_given_up_and_comes_back_holds_up_no_other_one(
 
 
 async def test_an_engine_that_dies_takes_its_actor_along_and_the_next_one_answers() -> None:
-    life = Life()
-    asked = engines_of(life)
+    peer = RestartingActor()
+    asked = engines_of(peer)
     task = asyncio.create_task(asked.score(SETTINGS, ["text"]))
-    await until(lambda: life.engines and life.engines[0].open, "it is under way")
-    first = life.actor
-    life.engines[0].on_death("killed")
-    assert life.actor is not first
-    await until(lambda: len(life.engines) == 2, "a new engine")
-    life.engines[1].answers.set()
+    await until(lambda: peer.engines and peer.engines[0].open, "it is under way")
+    first = peer.actor
+    peer.engines[0].on_death("killed")
+    assert peer.actor is not first
+    await until(lambda: len(peer.engines) == 2, "a new engine")
+    peer.engines[1].answers.set()
     assert (await task).probabilities == [[4.0]]
 
 
 async def test_an_engine_that_dies_while_it_loads_says_why_to_who_waits_for_it(caplog: pytest.LogCaptureFixture) -> None:
-    life = Life()
-    first = life.actor
+    peer = RestartingActor()
+    first = peer.actor
     await first.ready(1.0)
-    (engine,) = life.engines
+    (engine,) = peer.engines
     engine.info = None
     waiting = asyncio.create_task(first.ready(60.0))
     await asyncio.sleep(0)
     engine.die("its process ended (exit code -9)")
     assert await waiting == encode(EngineState("", LOST))
-    assert life.actor is first
+    assert peer.actor is first
     assert "the engine of /models/judge is gone: its process ended (exit code -9)" in caplog.text
     assert await first.ready(1.0) == encode(EngineState("vllm-test-cpu")), "who asks next gets a new engine"
 
 
 async def test_an_engine_that_dies_while_it_loads_takes_its_actor_along_when_it_was_asked() -> None:
-    life = Life()
-    asked = engines_of(life)
+    peer = RestartingActor()
+    asked = engines_of(peer)
     task = asyncio.create_task(asked.score(SETTINGS, ["text"]))
-    await until(lambda: life.engines and life.engines[0].open, "it is asked")
-    life.engines[0].info = None
-    life.engines[0].die("killed")
-    await until(lambda: len(life.engines) == 2, "a new engine")
-    life.engines[1].answers.set()
+    await until(lambda: peer.engines and peer.engines[0].open, "it is asked")
+    peer.engines[0].info = None
+    peer.engines[0].die("killed")
+    await until(lambda: len(peer.engines) == 2, "a new engine")
+    peer.engines[1].answers.set()
     assert (await task).probabilities == [[4.0]]
 
 
 async def test_a_text_that_kills_every_engine_is_not_sent_for_ever() -> None:
-    life = Life()
-    task = asyncio.create_task(engines_of(life).score(SETTINGS, ["deadly"]))
+    peer = RestartingActor()
+    task = asyncio.create_task(engines_of(peer).score(SETTINGS, ["deadly"]))
     for count in range(1, 4):
-        await until(lambda count=count: len(life.engines) == count and life.engines[-1].open, f"engine {count} works on it")
-        life.engines[-1].on_death("killed")
+        await until(lambda count=count: len(peer.engines) == count and peer.engines[-1].open, f"engine {count} works on it")
+        peer.engines[-1].on_death("killed")
     fault = await task
     assert isinstance(fault, VerifierFault)
     assert "3 engines were lost" in fault.message
 
 
 async def test_an_actor_says_whether_its_engine_has_started_and_ends_it_in_good_order() -> None:
-    life = Life()
-    assert await life.actor.ready(1.0) == encode(EngineState("vllm-test-cpu"))
-    engine = life.engines[0]
-    figures = await life.actor.stats()
+    peer = RestartingActor()
+    assert await peer.actor.ready(1.0) == encode(EngineState("vllm-test-cpu"))
+    engine = peer.engines[0]
+    figures = await peer.actor.stats()
     assert (figures["model"], figures["engine"], figures["engine_pid"]) == ("/models/judge", "vllm-test-cpu", 4711)
     engine.info = None
-    assert await life.actor.ready(0.01) == encode(EngineState(""))  # it loads
-    await life.actor.shut_down()
+    assert await peer.actor.ready(0.01) == encode(EngineState(""))  # it loads
+    await peer.actor.shut_down()
     assert engine.fault is LOST
 
 

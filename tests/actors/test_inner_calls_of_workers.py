@@ -17,7 +17,7 @@ from tests.actors.local_cluster import LocalCluster, until
 
 pytestmark = pytest.mark.server
 
-SHARD = names.coordinator("local", 0)
+COORDINATOR = names.coordinator("local", 0)
 CALLS = 4
 
 
@@ -54,7 +54,7 @@ class Agent:
         assert self.made == [*map(str, range(CALLS)), "pay"]
 
 
-@pytest.mark.parametrize("victim", [lambda cluster: cluster.tally.ran[-1].life, lambda _: SHARD], ids=["worker", "coordinator"])
+@pytest.mark.parametrize("victim", [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR], ids=["worker", "coordinator"])
 async def test_a_process_that_dies_between_calls_repeats_none(cluster: LocalCluster, victim: Callable[[LocalCluster], str]) -> None:
     agent = Agent()
     client = await cluster.client()
@@ -75,7 +75,7 @@ async def test_a_record_that_is_lost_on_its_way_is_sent_again_and_stands_once(cl
     agent = Agent(holds=False)
     client = await cluster.client()
     losses = cluster.faults.lose_before if when == "before" else cluster.faults.lose_after
-    losses[SHARD, "record"] = 3
+    losses[COORDINATOR, "record"] = 3
     result = await client.run(client.host([Step("agent", agent.run)]), "run")
     assert result.success, result.error
     agent.assert_made_once()
@@ -98,12 +98,12 @@ async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_
     client = await cluster.client()
     subscriber = await client.submit(client.host([Step("agent", pays)]), "run")
     await until(lambda: begun, "the step")
-    stood = cluster.freeze(cluster.tally.ran[-1].life)
+    stood = cluster.freeze(cluster.tally.ran[-1].actor)
     assert (await client.result(subscriber)).success
     wakes.set()
     await until(lambda: "awake" in begun, "the first worker goes on")
     cluster.thaw(stood)
-    await until(lambda: cluster.calls[SHARD, "record"] > 2, "it wants to pay as well")
+    await until(lambda: cluster.calls[COORDINATOR, "record"] > 2, "it wants to pay as well")
     await asyncio.sleep(0.05)
     assert agent.made == ["pay"]
     await cluster.check("run")
@@ -122,7 +122,7 @@ async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: 
     subscriber = await client.submit(compiled, "run", until_waiting=True)
     assert (await client.result(subscriber)).waiting_for == ("answer:agent: Buy it?",)
     assert cluster.actor(names.worker("local", "", 0))._figures()["running"] == 0
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     assert await client.store.push_command("run", answer_command(await cluster.state("run"), "yes", "", "ann"))
     result = await client.run(compiled, "run", None)
     assert (result.output, agent.made) == ("yes", ["price"])

@@ -122,10 +122,10 @@ async def test_a_log_whose_end_was_replaced_is_read_again_from_its_begin() -> No
     runs = LoggedRuns(lambda: store, NoCipher())
     assert outputs_of(of, runs).value(5) == ["f0"]
     other = CountingStore()
-    fresh = compiled([replace(step, fn=lambda ctx: "another life") for step in steps()])
+    fresh = compiled([replace(step, fn=lambda ctx: "another epoch") for step in steps()])
     await finished(other, fresh)
     store.table = other.table
-    assert outputs_of(of, runs).value(5) == "another life"
+    assert outputs_of(of, runs).value(5) == "another epoch"
     assert len(runs) == 1
 
 

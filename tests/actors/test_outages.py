@@ -36,7 +36,7 @@ class Provider:
 
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_runs_wait_for_their_provider_and_pay_once_each(start: Start, is_killed: bool) -> None:
-    cluster, provider = await start(shards=2), Provider()
+    cluster, provider = await start(coordinators=2), Provider()
     client = await cluster.client()
     compiled = client.host([Step("ask", provider.ask)])
     runs = [f"run{number}" for number in range(30)]

@@ -29,7 +29,7 @@ from tests.store.servers import running as running_server
 
 pytestmark = pytest.mark.server
 
-SHARD = names.coordinator("local", 0)
+COORDINATOR = names.coordinator("local", 0)
 STORE = names.store("local")
 
 
@@ -114,7 +114,7 @@ async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluste
     compiled = client.host([quick("a")])
     with pytest.raises(RunNotFound):
         await client.run(compiled, "nothing", None)
-    assert not cluster.actor(SHARD).pending_runs.pending
+    assert not cluster.actor(COORDINATOR).pending_runs.pending
 
 
 async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(cluster: LocalCluster) -> None:
@@ -139,7 +139,7 @@ async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cl
     await until(lambda: cluster.tally.count("b"), "b")
     answered = cluster.faults.held[SERVER, "append"] = asyncio.Event()
     gate.set()
-    await until(lambda: cluster.actor(SHARD).scheduler.runs["run"].ready is not None, "the append of b")
+    await until(lambda: cluster.actor(COORDINATOR).scheduler.runs["run"].ready is not None, "the append of b")
     listening = await client.submit(compiled, "run", None, listens=True)
     answered.set()
     assert (await client.result(subscriber)).success
@@ -152,9 +152,9 @@ async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cl
 async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_misses_nothing(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
-    heard = cluster.faults.held[SHARD, "collect"] = asyncio.Event()
+    heard = cluster.faults.held[COORDINATOR, "collect"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.actor(SHARD).subscriptions.waiting, "the end of the run")
+    await until(lambda: cluster.actor(COORDINATOR).subscriptions.waiting, "the end of the run")
     listening = await client.submit(compiled, "run", None, listens=True)
     heard.set()
     assert (await client.result(subscriber)).success
@@ -169,13 +169,13 @@ async def test_who_stops_to_follow_a_run_leaves_nothing_behind(cluster: LocalClu
     await until(lambda: cluster.tally.count("a"), "a")
     subscription.cancel()
     await asyncio.wait([subscription])
-    assert not client.link("run")._subscriptions
-    cluster.hung.add((SHARD, "submit"))
+    assert not client.client_of("run")._subscriptions
+    cluster.hung.add((COORDINATOR, "submit"))
     submitting = asyncio.create_task(client.submit(compiled, "other"))
-    await until(lambda: client.link("other")._subscriptions, "it is submitted")
+    await until(lambda: client.client_of("other")._subscriptions, "it is submitted")
     submitting.cancel()
     await asyncio.wait([submitting])
-    assert not client.link("other")._subscriptions
+    assert not client.client_of("other")._subscriptions
 
 
 # --- definitions ------------------------------------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ async def test_a_pipeline_is_registered_again_after_a_restart(cluster: LocalClus
     client = await cluster.client()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "run1")).success
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     assert (await client.run(compiled, "run2")).success
     await cluster.check("run1", "run2")
 
@@ -221,7 +221,7 @@ class UserProgram:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._client_for = client.link
+        self._client_for = client.client_of
 
     async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, sink: None, *, until_waiting: bool) -> Subscriber:
         return await self._client.submit(compiled, run_id, task, until_waiting=until_waiting)
@@ -236,8 +236,8 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
     first, edited, own = (saying(word) for word in ("first", "edited", "own"))
     for run_id, compiled in (("run", first), ("other", edited)):
         await client.run(compiled, run_id, until_waiting=True)
-    pipelines = cluster.actor(SHARD).pipelines
-    cluster.faults.kill_at.append((SHARD, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
+    pipelines = cluster.actor(COORDINATOR).pipelines
+    cluster.faults.kill_at.append((COORDINATOR, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
     assert (await UserProgram(client).resume_run(own, "run", None)).status == "waiting"  # type: ignore[misc]
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
@@ -251,7 +251,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     for name in cluster.workers:
         cluster.kill(name, again=False)
     assert (await UserProgram(client).resume_run(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
-    cluster.kill(SHARD)  # now nobody knows the pipeline, and nobody can say whether it loads
+    cluster.kill(COORDINATOR)  # now nobody knows the pipeline, and nobody can say whether it loads
     assert (await client.run(compiled, "run", None)).output == "This is a."
 
 
@@ -266,7 +266,7 @@ async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_r
     await client.run(compiled, "run", until_waiting=True)
     await client.close()
     subscriber = await other.submit(compiled, "run", None)
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     await other.decide("run", "approve", "ask")
     assert (await other.result(subscriber)).output == "This is ask."
 
@@ -278,8 +278,8 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
     compiled = by_value(quick("ask", needs_approval=True))
     await client.run(compiled, "run", until_waiting=True)
     subscriber = await client.submit(compiled, "run")
-    cluster.kill(SHARD)
-    actor = cluster.actor(SHARD)
+    cluster.kill(COORDINATOR)
+    actor = cluster.actor(COORDINATOR)
     document = actor.store.document
 
     async def slow(name: str) -> bytes | None:
@@ -367,7 +367,7 @@ async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(start
     await until(lambda: cluster.tally.count("b") == 5, "b")
     own_server.kill()
     gate.set()
-    await until(lambda: len(cluster.actor(SHARD).pending_runs.pending) == 5, "the store's absence is noticed")
+    await until(lambda: len(cluster.actor(COORDINATOR).pending_runs.pending) == 5, "the store's absence is noticed")
     await asyncio.sleep(0.5)
     own_server.start()
     results = [await client.result(one) for one in followers]
@@ -386,7 +386,7 @@ async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(start
     with own_server.client() as server:
         server.config_set("maxmemory", 1)
         gate.set()
-        await until(lambda: len(cluster.actor(SHARD).pending_runs.pending) == 5, "the store refuses their appends")
+        await until(lambda: len(cluster.actor(COORDINATOR).pending_runs.pending) == 5, "the store refuses their appends")
         await asyncio.sleep(0.5)
         server.config_set("maxmemory", 0)
     results = [await client.result(one) for one in followers]
@@ -415,7 +415,7 @@ async def test_a_coordinator_that_starts_before_its_store_waits_for_it(start: St
     client = await cluster.client()
     compiled = client.host([quick("a")])
     own_server.kill()
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     run = asyncio.create_task(client.run(compiled, "run"))
     await asyncio.sleep(0.5)
     own_server.start()
@@ -435,10 +435,10 @@ async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: Lo
     assert result.status == "waiting"
     assert result.waiting_for[0].startswith("rewound:")
     before = await cluster.records("run")
-    cluster.kill(SHARD)
-    assert await cluster.actor(SHARD).resume_all() == 0
+    cluster.kill(COORDINATOR)
+    assert await cluster.actor(COORDINATOR).resume_all() == 0
     assert await cluster.records("run") == before, "it waits for somebody"
-    await client.link("run").call("resume", ["run"])
+    await client.client_of("run").call("resume", ["run"])
     assert (await client.run(compiled, "run", None)).success
     await reader.close()
     await cluster.check("run", strict=False)
@@ -456,9 +456,9 @@ async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_r
     with redis.Redis(connection_pool=redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=path)) as server:
         server.lset(reader.keys.run("damaged").log, -1, b"?")
     await reader.close()
-    cluster.kill(SHARD)
-    await cluster.actor(SHARD).resume_all()
-    await until(lambda: "whole" in cluster.actor(SHARD).scheduler.runs, "the other run")
+    cluster.kill(COORDINATOR)
+    await cluster.actor(COORDINATOR).resume_all()
+    await until(lambda: "whole" in cluster.actor(COORDINATOR).scheduler.runs, "the other run")
 
 
 async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owner(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -468,7 +468,7 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     compiled = clients[0].host([quick("ask", needs_approval=True), gated("work", gate)])
     await clients[0].run(compiled, "run", until_waiting=True)
     await clients[0].decide("run", "approve", "ask", look=False)
-    actor, followers = clusters[0].actor(SHARD), list[Subscriber]()
+    actor, followers = clusters[0].actor(COORDINATOR), list[Subscriber]()
     fold = actor.pending_runs.logs.fold
 
     async def slow(run_id: str, *note: object) -> object:
@@ -565,7 +565,7 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
     followers = [await client.submit(compiled, f"run{n}", until_waiting=True) for n in range(5)]
     await client.run(asking, "waits", until_waiting=True)
     await until(lambda: cluster.tally.count("b") == 5, "b")
-    assert await cluster.actor(SHARD).shut_down() == 0
+    assert await cluster.actor(COORDINATOR).shut_down() == 0
     for one in followers:
         assert (await client.result(one)).waiting_for == ("drained",)
     await client.close()
@@ -573,7 +573,7 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
     gate.set()
     other = await start(cluster_id="c2")
     other.tally = cluster.tally
-    assert await other.actor(SHARD).resume_all() == 6
+    assert await other.actor(COORDINATOR).resume_all() == 6
     again = await other.client()
     for n in range(5):
         assert (await again.run(compiled, f"run{n}", None)).success
@@ -584,7 +584,7 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
 
 
 async def test_what_arrives_while_a_coordinator_drains_is_not_begun(cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    client, actor, answers = await cluster.client(), cluster.actor(SHARD), asyncio.Event()
+    client, actor, answers = await cluster.client(), cluster.actor(COORDINATOR), asyncio.Event()
     compiled = client.host([quick("a")])
     assert (await client.run(compiled, "before")).success
     admit_many = actor.store.admit_many
@@ -612,9 +612,9 @@ async def test_who_follows_a_run_to_its_end_is_notified_when_a_draining_coordina
     runs, waits = client.host([gated("a", gate)]), client.host([quick("ask", needs_approval=True)])
     followers = [await client.submit(runs, "runs"), await client.submit(waits, "waits", listens=True)]
     patient = [await other.submit(runs, "runs", until_waiting=True), await client.submit(runs, "runs", until_waiting=True)]
-    here = cluster.actor(SHARD).scheduler.runs
+    here = cluster.actor(COORDINATOR).scheduler.runs
     await until(lambda: cluster.tally.count("a") and "waits" in here and here["waits"].state.parked, "one runs, one waits")
-    assert await cluster.actor(SHARD).shut_down() == 0
+    assert await cluster.actor(COORDINATOR).shut_down() == 0
     for one in followers:
         with pytest.raises(StoreUnavailable, match="shut down.*resume_all"):
             await client.result(one)
@@ -629,7 +629,7 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
     compiled = client.host([gated("a", gate)])
     followers = [await client.submit(compiled, run_id, listens=listens) for run_id, listens in (("read", True), ("foreign", False))]
     await until(lambda: cluster.tally.count("a") == 2, "both run")
-    actor = cluster.actor(SHARD)
+    actor = cluster.actor(COORDINATOR)
     read, foreign = (actor.scheduler.runs[one.run_id] for one in followers)
     meta = actor.store.meta
 
@@ -659,8 +659,8 @@ async def test_a_client_that_vanished_is_forgotten_and_its_runs_continue(start: 
     client, gate = await cluster.client("gone"), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
     subscriber = await client.submit(compiled, "run")
-    await client.links[0].close()
-    subscriptions = cluster.actor(SHARD).subscriptions
+    await client.coordinator_clients[0].close()
+    subscriptions = cluster.actor(COORDINATOR).subscriptions
     assert len(subscriptions) == 1
     now["s"] = 61.0
     await until(lambda: len(subscriptions) == 0, "it is forgotten")
@@ -679,12 +679,12 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     compiled = client.host([gated("a", gate), quick("b")])
     subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.ran, "a")
-    cluster.hung.add((SHARD, "collect"))  # as if the program had been asleep
-    link = client.links[0]
+    cluster.hung.add((COORDINATOR, "collect"))  # as if the program had been asleep
+    link = client.coordinator_clients[0]
     assert link._listener is not None
     await asyncio.sleep(0.25)
     now["s"] = 61.0
-    await until(lambda: len(cluster.actor(SHARD).subscriptions) == 0, "it is forgotten")
+    await until(lambda: len(cluster.actor(COORDINATOR).subscriptions) == 0, "it is forgotten")
     gate.set()
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.005)
@@ -703,7 +703,7 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
     subscriber = await client.submit(compiled, "run")
     await until(lambda: cluster.tally.ran, "a")
     cluster.hung.add((STORE, "renew_lease"))
-    actor = cluster.actor(SHARD)
+    actor = cluster.actor(COORDINATOR)
     await until(lambda: actor.pools[""].is_held, "the lease is late")
     gate.set()
     await asyncio.sleep(0.1)
@@ -716,7 +716,7 @@ async def test_a_lease_that_is_late_holds_dispatch(start: Start) -> None:
 async def test_a_run_that_is_taken_before_its_admission_is_answered_starts_nothing_here(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, actor, ran = await cluster.client(), cluster.actor(SHARD), list[str]()
+    client, actor, ran = await cluster.client(), cluster.actor(COORDINATOR), list[str]()
     admit_many, logs = actor.store.admit_many, actor.pending_runs.logs
 
     async def answered_late(admissions: Any) -> Any:

@@ -67,7 +67,7 @@ class Scripted:
         if self.is_dead:
             raise PeerLost("dead", peer=self.name)
         if method == "ping":
-            return encode(Pong("life", 1, 0.0))
+            return encode(Pong("incarnation", 1, 0.0))
         if method == "cancel":
             self.cancelled += args[1]
             return None
@@ -274,8 +274,8 @@ async def test_what_died_between_two_exchanges_is_lost_and_what_is_on_its_way_is
         await until(lambda: len(peer.batches) > 1, "it is polled for")
         pool.send(work(2))
         await until(lambda: 2 in peer.got, "the next one is on its way")
-        peer.answer(SessionChanged("another life"))
-        await until(lambda: seen.lost, "the peer has begun a new life")
+        peer.answer(SessionChanged("another incarnation"))
+        await until(lambda: seen.lost, "the peer has begun a new incarnation")
         assert seen.lost == [1]
         peer.answer(returned(2, b""))
         await until(lambda: 2 in seen.replies, "its reply")

@@ -146,7 +146,7 @@ async def test_what_a_stopped_coordinator_had_sent_is_handed_back_when_others_ha
     """The worker has forgotten it by then: whether its message is old cannot be seen from what came before."""
     ran: list[str] = []
     of = compiled([Step("a", lambda ctx: ran.append(ctx.run_id) or "done")])  # type: ignore[func-returns-value]
-    here = Client(worker(of), of, "cluster/0:first-life")
+    here = Client(worker(of), of, "cluster/0:first")
     await here.load()
     assert isinstance(await here.ask(here.work(run_id="before")), StepReturned)
     late = here.work(run_id="after")
@@ -180,12 +180,12 @@ async def test_a_coordinator_that_was_replaced_while_it_was_well_asks_before_it_
 
     peer = Direct(actor)
     made = Pool(
-        "cluster/0:first-life", [peer], lambda _: b"its text", lambda _: None, lambda _: None, is_late=lambda: lease.late, confirm=confirm,
+        "cluster/0:first", [peer], lambda _: b"its text", lambda _: None, lambda _: None, is_late=lambda: lease.late, confirm=confirm,
         timings=Timings(rest_s=0.01),
     )  # fmt: skip
     made.send(Client(actor, of).work(run_id="its run"))
     await until(lambda: ran == ["its run"], "it has begun")
-    await actor.disown("cluster/0:", "cluster/0:second-life")
+    await actor.disown("cluster/0:", "cluster/0:second")
     await until(asked.is_set, "it asks whose runs these are")
     for _ in range(10):
         await asyncio.sleep(0.01)

@@ -118,7 +118,7 @@ async def test_a_run_is_given_back_when_short_waits_have_no_end(start: Start, ti
 async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_continues(start: Start, model: ModelServer) -> None:
     is_down = [True]
     model.script = lambda asked: Reply(status=500) if asked.model == "ill" and is_down[0] else Reply(verdict=PASS)
-    cluster = await start(verifiers=2, shards=2, limits=WAITS)
+    cluster = await start(verifiers=2, coordinators=2, limits=WAITS)
     client = await cluster.client()
     slow_to_close = replace(PROVIDER_LIMITS, cooldown_s=3.0)
     ill = client.host([draft()], judged_by(model, "ill", slow_to_close), failure_threshold=10)

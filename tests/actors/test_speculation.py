@@ -20,7 +20,7 @@ from tests.actors.local_cluster import SERVER, LocalCluster, until
 pytestmark = pytest.mark.server
 
 STEPS = 24
-SHARD = names.coordinator("local", 0)
+COORDINATOR = names.coordinator("local", 0)
 WORKER = names.worker("local", "", 0)
 VERIFIER = names.verifier("local", 0)
 
@@ -120,7 +120,7 @@ async def test_a_coordinator_that_dies_while_steps_speculate_is_followed_by_one_
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
-    cluster.kill(SHARD)
+    cluster.kill(COORDINATOR)
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively again")
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS
@@ -132,7 +132,7 @@ async def test_a_coordinator_that_was_replaced_while_steps_speculated_has_them_s
     client, held = await cluster.client(), Held(12)
     subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
-    cluster.replaced(SHARD)  # the old one continues as a zombie
+    cluster.replaced(COORDINATOR)  # the old one continues as a zombie
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively for the new one")
     held.gate.set()
     assert (await client.result(subscriber)).output == STEPS

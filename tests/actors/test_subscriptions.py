@@ -13,7 +13,7 @@ def notification(number: int) -> SubscriptionStarted:
 
 
 async def test_a_notification_is_kept_until_it_is_confirmed() -> None:
-    subscriptions = Subscriptions("life", hold_s=0.01)
+    subscriptions = Subscriptions("incarnation", hold_s=0.01)
     session = subscriptions.welcome("a")
     subscriptions.put("a", notification(1))
     subscriptions.put("a", notification(2))
@@ -26,14 +26,14 @@ async def test_a_notification_is_kept_until_it_is_confirmed() -> None:
 
 
 async def test_what_another_session_has_seen_confirms_nothing() -> None:
-    subscriptions = Subscriptions("life", hold_s=0.01)
+    subscriptions = Subscriptions("incarnation", hold_s=0.01)
     subscriptions.welcome("a")
     subscriptions.put("a", notification(1))
-    assert (await subscriptions.collect("a", "another life.1", 7)).notifications == [notification(1)]
+    assert (await subscriptions.collect("a", "another incarnation.1", 7)).notifications == [notification(1)]
 
 
 async def test_what_is_said_after_a_client_has_left_is_not_sent_to_it_when_it_comes_back() -> None:
-    subscriptions = Subscriptions("life", hold_s=0.01)
+    subscriptions = Subscriptions("incarnation", hold_s=0.01)
     session = subscriptions.welcome("a")
     subscriptions.put("a", notification(1))
     await subscriptions.collect("a", session, 1, waits=False)
@@ -44,7 +44,7 @@ async def test_what_is_said_after_a_client_has_left_is_not_sent_to_it_when_it_co
 
 
 async def test_one_question_of_a_client_waits_at_a_time() -> None:
-    subscriptions = Subscriptions("life", hold_s=60)
+    subscriptions = Subscriptions("incarnation", hold_s=60)
     older = asyncio.create_task(subscriptions.collect("a", "", 0))
     await asyncio.sleep(0)
     newer = asyncio.create_task(subscriptions.collect("a", "", 0))
@@ -55,7 +55,7 @@ async def test_one_question_of_a_client_waits_at_a_time() -> None:
 
 async def test_a_silent_client_is_forgotten_and_finds_itself_in_another_session() -> None:
     now = {"s": 0.0}
-    subscriptions = Subscriptions("life", hold_s=0.01, silent_s_max=60, clock=lambda: now["s"])
+    subscriptions = Subscriptions("incarnation", hold_s=0.01, silent_s_max=60, clock=lambda: now["s"])
     session = subscriptions.welcome("a")
     now["s"] = 59.0
     subscriptions.welcome("b")

@@ -48,7 +48,7 @@ def test_a_crash_loop_is_stopped_and_made_anew_after_a_back_off_that_grows() -> 
         decisions: tuple[object, ...] = ()
         while decisions == ():
             now_s += 1.0
-            child, decisions = decide(SPEC, child, Seen(pong(f"life {now_s}")), now_s)
+            child, decisions = decide(SPEC, child, Seen(pong(f"incarnation {now_s}")), now_s)
         assert decisions == (Kill("it is in a crash loop", restart=False),)
         assert child.stopped_until_s is not None
         waits.append(child.stopped_until_s - now_s)
@@ -145,7 +145,7 @@ class ActorFactory:
         self.alive: dict[str, str | None] = {}
         self.figures: dict[str, float | int | str] = {}
         self.calls: list[tuple[str, str]] = []
-        self.lives = 0
+        self.starts = 0
         self.refuses: set[str] = set()
         self.crashes: set[str] = set()
 
@@ -159,8 +159,8 @@ class ActorFactory:
         await asyncio.sleep(0)
 
     def live(self, name: str) -> None:
-        self.lives += 1
-        self.alive[name] = f"life {self.lives}"
+        self.starts += 1
+        self.alive[name] = f"incarnation {self.starts}"
 
     def noted(self, verb: str, name: str) -> None:
         self.calls.append((verb, name))

@@ -94,7 +94,7 @@ async def test_a_lost_worker_is_an_event_of_the_attempt_that_continues_elsewhere
     client = await cluster.client()
     subscriber = await client.submit(client.host([held("a", gate)]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
-    cluster.kill(cluster.tally.ran[0].life)
+    cluster.kill(cluster.tally.ran[0].actor)
     await until(lambda: cluster.tally.count("a") == 2, "a again")
     gate.set()
     assert (await client.result(subscriber)).success
@@ -119,7 +119,7 @@ async def test_a_run_that_another_owner_takes_over_stays_in_its_trace_linked_to_
     assert after.attributes["agentraft.run.epoch"] == 2
     (link,) = after.links
     before = spans.one("step a").parent
-    assert link.context.span_id == before.span_id, "the life before, whose span was never ended"
+    assert link.context.span_id == before.span_id, "the epoch before, whose span was never ended"
     assert {span.context.trace_id for span in spans.all()} == {after.context.trace_id}
     assert spans.path(after) == ["submit pipeline", RUN]
     assert spans.path(spans.one("chat c"))[:2] == ["submit pipeline", RUN]

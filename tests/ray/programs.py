@@ -189,5 +189,5 @@ def nowhere() -> None:
 
 
 if __name__ == "__main__":
-    faulthandler.dump_traceback_later(PROGRAM_S)  # before the test's patience ends
+    faulthandler.dump_traceback_later(PROGRAM_S)  # before the test times out
     globals()[sys.argv[1]](*sys.argv[2:])
