@@ -233,7 +233,7 @@ class CoordinatorActor(ControlledActor):
             return encode(Loaded(b"", "InvalidConfig", f"{type(error).__name__}: {error}"))
 
     async def submit(self, client: str, batch: bytes) -> bytes:
-        """Admit tasks; list[Submission] -> `Submitted`. Accepted submissions are stored."""
+        """Admit tasks; list[RunSubmission] -> `SubmissionReplies`. Accepted submissions are stored."""
         await self._ready()
         return encode(await self.admissions.submit(client, decode(batch, list[RunSubmission])))
 
@@ -410,7 +410,7 @@ class CoordinatorActor(ControlledActor):
         self.scheduler.advance()
 
     def _host(self, hosted: LoadedPipeline) -> None:
-        """Give a program its breakers."""
+        """Give a pipeline its breakers."""
         policy = hosted.compiled.policy
         breakers = self._breakers.get(policy)
         if breakers is None:

@@ -260,7 +260,7 @@ class Request(Job):
 class LongPollActor(ControlledActor):
     """The base of the actors that do requests in batches. Subclasses process the requests.
 
-    `load` makes a compiled of a definition and `open_store` a store of its description; tests pass their own.
+    `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass their own.
     """
 
     def __init__(

@@ -74,7 +74,7 @@ async def load_at_workers(
 async def _load_at_one(
     group: str, hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
 ) -> Loaded:
-    """What the first worker of a group that answers makes of a program; where all are being restarted, one is waited for."""
+    """Load a pipeline on the first worker of a group that answers. If all are restarting, wait for one."""
     deadline = time.monotonic() + timings.load_wait_s
     while True:
         workers = workers_of(group)
@@ -154,17 +154,17 @@ class LoadedPipelines:
         self.on_loaded: Callable[[LoadedPipeline], None] = _nothing
 
     def use(self, identity: bytes) -> LoadedPipeline | None:
-        """A program that is loaded here, for a new run."""
+        """A pipeline that is loaded here, for a new run."""
         found = self._known.get(identity)
         return None if found is None else self._used(found)
 
     def latest(self, fingerprint: bytes) -> LoadedPipeline | None:
-        """Of the programs with this fingerprint that are loaded here, the one that was used last."""
+        """Of the pipelines with this fingerprint that are loaded here, the one that was used last."""
         known = chain(reversed(self._recent.values()), list(self._known.values()))
         return next((hosted for hosted in known if hosted.fingerprint == fingerprint), None)
 
     def definition(self, identity: bytes) -> bytes | None:
-        """The encoded definition of a program that is loaded here."""
+        """The encoded definition of a pipeline that is loaded here."""
         found = self._known.get(identity)
         return None if found is None else found.definition
 
@@ -174,13 +174,13 @@ class LoadedPipelines:
         return self._known.get(hosted.identity, hosted)
 
     async def keep(self, hosted: LoadedPipeline) -> None:
-        """Host a program from now on. Raises StoreError."""
+        """Host a pipeline from now on. Raises StoreError."""
         if hosted.identity not in self._known and _decoded(hosted.definition).is_by_path:
             await self._store.put_document(document_name(hosted.fingerprint), hosted.definition)
         self._add(hosted)
 
     async def find(self, admitted: Plan) -> LoadedPipeline:
-        """The program for a run of which only the log is known: the latest one with the plan it was `admitted` with, from the store if
+        """The pipeline for a run of which only the log is known: the latest one with the plan it was `admitted` with, from the store if
         need be.
 
         Raises FingerprintMismatch if it is unknown here, or its path leads to another pipeline.

@@ -83,7 +83,7 @@ class PolicyBreakers:
             self.version += 1  # a scope was forgotten: save the snapshot before publishing the new number
         return True
 
-    def is_news(self, seen: ScopeOutcomes) -> bool:
+    def changes_window(self, seen: ScopeOutcomes) -> bool:
         """Whether these outcomes would change the window of their scope."""
         return not self._breakers.is_healthy(seen.scope) or any(failed for _, _, failed in seen.outcomes)
 
@@ -201,11 +201,11 @@ class BreakerActor(ControlledActor):
         now_s = self._clock()
         breakers = self._breakers_of(report.policy)
         before = breakers.version
-        has_news = any(map(breakers.is_news, report.scopes))
+        has_changes = any(map(breakers.changes_window, report.scopes))
         if breakers.hear(report, now_s):
             self._counts["reports"] += 1
             self._counts["outcomes"] += sum(len(seen.outcomes) for seen in report.scopes)
-            self._stale = self._stale or has_news
+            self._stale = self._stale or has_changes
         self._changes += breakers.version != before
         since = report.version if report.incarnation == self.incarnation else 0
         scopes = dict.fromkeys(seen.scope for seen in report.scopes)

@@ -71,7 +71,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StepRequest(_Message, frozen=True):
-    """Run a step function: `command`. `definition` = identity of its compiled; `parents` = (step, encoded output) of its direct parents,
+    """Run a step function: `command`. `definition` = identity of its pipeline; `parents` = (step, encoded output) of its direct parents,
     and None for an output that is too long to travel: it is read from the store. `task` is None for the same reason. `trace` = the parent
     of the spans of its work, "" without tracing."""
 
@@ -160,7 +160,7 @@ Reply = Answered | DefinitionMissing | Returning | Scored
 
 
 class Loaded(_Message, frozen=True):
-    """What became of loading a definition: the identity of its compiled pipeline here, or an error class of ours and its text."""
+    """What became of loading a definition: the identity of its pipeline pipeline here, or an error class of ours and its text."""
 
     identity: bytes
     error: str = ""
@@ -179,14 +179,14 @@ class Pong(_Message, frozen=True):
 
 
 UNKNOWN_DEFINITION = "UnknownDefinition"
-"""In `Accepted.error`: register the definition, then submit again."""
+"""In `SubmissionAccepted.error`: register the definition, then submit again."""
 
 COORDINATOR_FULL = "ShardFull"
-"""In `Accepted.error`: nothing was done, submit again; other runs must end first."""
+"""In `SubmissionAccepted.error`: nothing was done, submit again; other runs must end first."""
 
 
 class RunSubmission(_Message, frozen=True):
-    """Run a task, or resume it. `definition` = identity of its compiled, b"" where the coordinator must find that by itself. `task` is
+    """Run a task, or resume it. `definition` = identity of its pipeline, b"" where the coordinator must find that by itself. `task` is
     None for a run that must exist. `listening`: its events are wanted. `trace` = the context of the span that submits it, "" for none.
     `budget` = that of a new run, None for that of its definition."""
 

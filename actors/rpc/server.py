@@ -105,7 +105,7 @@ class ClientQueue(Generic[R]):
 
 
 class LongPollServer(Generic[R]):
-    """The outboxes of all clients. A client that has not polled for `client_ttl_s` is gone: `forget` gets what was open for it."""
+    """One queue per client. A client that has not polled for `client_ttl_s` is gone: `forget` gets what was open for it."""
 
     def __init__(
         self,

@@ -105,8 +105,8 @@ def _compared(checkouts: tuple[Checkout, Checkout], probes: Iterator[Probe], dir
         with tempfile.TemporaryDirectory(prefix="against-", dir=directory) as work:
             asked = msgspec.structs.replace(probe, directory=work, turns=True)
             if probe.kind == "live":  # memory means something in a fresh process only
-                lives = [pair for _ in range(probe.repetitions) for pair in pairs_by_turns(checkouts, _PROBE, asked, LiveRuns, 1)]
-                yield compared(_load_name(probe), "bytes a run", lives, lambda one: one.bytes_per_run)
+                live_runs = [pair for _ in range(probe.repetitions) for pair in pairs_by_turns(checkouts, _PROBE, asked, LiveRuns, 1)]
+                yield compared(_load_name(probe), "bytes a run", live_runs, lambda one: one.bytes_per_run)
                 continue
             loads = pairs_by_turns(checkouts, _PROBE, asked, Sample, probe.repetitions)
             yield compared(_load_name(probe), "steps/s", loads, lambda one: one.steps_per_s)

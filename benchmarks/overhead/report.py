@@ -138,10 +138,10 @@ def _storage_lines(storages: Sequence[Storage]) -> Iterator[str]:
         yield f"  {'':<10} linear within {LINEAR_WITHIN:.0%}: {verdict}"
 
 
-def _memory_lines(lives: Sequence[LiveRuns], longs: Sequence[LongRun]) -> Iterator[str]:
-    if lives or longs:
+def _memory_lines(live_runs: Sequence[LiveRuns], longs: Sequence[LongRun]) -> Iterator[str]:
+    if live_runs or longs:
         yield "\nMemory of the Python process"
-    for live in lives:
+    for live in live_runs:
         yield (f"  {_short(live.store):<10} {live.bytes_per_run / 1024:,.1f} KiB per live run ({live.runs:,} runs, halfway)")
     for long in longs:
         (first, _, before), (last, _, after) = long.marks[0], long.marks[-1]

@@ -52,7 +52,7 @@ async def package_alone(address: str) -> AsyncIterator[Verdict]:
 
 
 def verifier_of(provider: str, address: str) -> Verdict:
-    """A verdict through `LLMVerifier` over the model server; the provider's lane takes all that is asked of it."""
+    """A verdict through `LLMVerifier` over the model server; the provider's rate limiter admits every request."""
     limits = ProviderLimits(concurrency_max=256, connect_timeout_s=_TIMEOUT_S)  # the first wave connects all at once
     key = None if provider == "bedrock" else _KEY
     if provider == "bedrock":  # which sends keys over HTTPS only, and signs with credentials else
