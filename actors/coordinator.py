@@ -140,7 +140,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     deployment: str
     cluster: str
     index: int
-    shards: int
+    coordinators: int = msgspec.field(name="shards")  # its name on the wire
     store: StoreSpec
     groups: dict[str, list[str]]
     verifiers: list[str]
@@ -196,7 +196,7 @@ class CoordinatorActor(ControlledActor):
         self.admissions = Admissions(self.pending_runs, self.owner)
         self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
         self.failover = Failover(
-            self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.shards, self._disown, self.lease.is_late,
+            self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.coordinators, self._disown, self.lease.is_late,
             spec.limits.lease_ttl_s, self.timings.others_poll_s,
         )  # fmt: skip
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}
@@ -233,7 +233,7 @@ class CoordinatorActor(ControlledActor):
             return encode(Loaded(b"", "InvalidConfig", f"{type(error).__name__}: {error}"))
 
     async def submit(self, client: str, batch: bytes) -> bytes:
-        """Admit tasks; list[Submission] -> `Submitted`. Accepted submissions are stored."""
+        """Admit tasks; list[RunSubmission] -> `SubmissionReplies`. Accepted submissions are stored."""
         await self._ready()
         return encode(await self.admissions.submit(client, decode(batch, list[RunSubmission])))
 
@@ -410,7 +410,7 @@ class CoordinatorActor(ControlledActor):
         self.scheduler.advance()
 
     def _host(self, hosted: LoadedPipeline) -> None:
-        """Give a program its breakers."""
+        """Give a pipeline its breakers."""
         policy = hosted.compiled.policy
         breakers = self._breakers.get(policy)
         if breakers is None:

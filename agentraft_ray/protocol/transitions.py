@@ -250,7 +250,7 @@ def _send_with_speculation(run: Run, attempt: Attempt) -> None:
     _run_step(run, attempt, 0, False, len(attempt.speculation))
 
 
-def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, ahead: int | None) -> None:
+def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, speculate: int | None) -> None:
     attempt.phase = RUNNING
     calls = run.state.calls
     run.command(
@@ -263,7 +263,7 @@ def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, ahead
             attempt.hint,
             attempt.spec.timeout_s,
             fresh_worker,
-            ahead,
+            speculate,
             run.state.keys_of,
             tuple(calls[attempt.step].items()) if attempt.step in calls else (),
         )

@@ -50,6 +50,9 @@ class Breakers:
     def acquire(self, command: AcquirePermit, run_id: str, now: float) -> None:
         self.asked.append(command)
 
+    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> None:
+        """None is closed."""
+
     def settle(self, permit: object, outcome: str) -> None:
         self.settled.append((permit, outcome))
 
@@ -62,7 +65,7 @@ class Hosted(HostedPipeline):
         super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
         self.groups = ("",) * len(names)
         self.seconds = [1.0] * len(names)
-        self.breakers = Breakers()
+        self.use_breakers(Breakers())
 
 
 def run(hosted: Hosted, run_id: str) -> LiveRun:

@@ -220,7 +220,8 @@ class Host:
         _, index, head = self.acknowledged.get(run, (0, 0, b""))
         rewound = index > 0 and (index > len(records) or fold(run, records[:index]).head != head)
         self.acknowledged[run] = (entry.token.epoch, state.index, state.head)
-        owned = self.runs[run] = OwnedRun(run, state, listening=self.boots % 2 == 0)
+        permit_now = partial(self.world.services.permit_now, state.token) if self.world.has_local_breakers else None
+        owned = self.runs[run] = OwnedRun(run, state, self.boots % 2 == 0, permit_now)
         if rewound:
             owned.machine.now = self.now
             owned.machine.persist(RunParked.on([Wait("rewound", f" {index} records were acknowledged")], self.now))

@@ -21,6 +21,7 @@ from agentraft_ray.protocol.messages import (
     Verify,
 )
 from agentraft_ray.protocol.records import StepCommitted, decode_record
+from agentraft_ray.protocol.run import PermitNow
 from agentraft_ray.protocol.state import RunState
 
 if TYPE_CHECKING:
@@ -34,9 +35,9 @@ _ASK_AGAIN_S = 5.0
 class OwnedRun:
     """One run that a coordinator has claimed, for one epoch."""
 
-    def __init__(self, run: str, state: RunState, listening: bool) -> None:
+    def __init__(self, run: str, state: RunState, listening: bool, permit_now: PermitNow | None) -> None:
         self.run = run
-        self.machine = RunMachine(state, listening=listening)
+        self.machine = RunMachine(state, listening=listening, permit_now=permit_now)
         self.appending = False
         self.held: list[AnyCommand] = []  # what the log allows and a late lease forbids
         self.fed: set[str] = set()  # ids of commands that the machine has got
