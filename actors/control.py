@@ -185,7 +185,7 @@ class ControlledActor:
         return self._draining
 
     def at_work(self) -> None:
-        """Register the running event loop as the work loop. Cheap; every work method begins with it."""
+        """Register the running event loop as the work loop. Every work method that may be the first to be called begins with it."""
         loop = asyncio.get_running_loop()
         if loop is not self._work_loop:
             self._heartbeat(loop)

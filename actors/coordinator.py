@@ -19,8 +19,7 @@ from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.failover import Failover
 from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, Admissions, PendingRuns
-from agentraft_ray.actors.pipelines import LiveRun, LoadedPipeline, LoadedPipelines, load_at_workers
-from agentraft_ray.actors.remote_executor import RemoteExecutor
+from agentraft_ray.actors.remote_executor import LiveRun, LoadedPipeline, LoadedPipelines, RemoteExecutor, load_at_workers
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import (
@@ -335,9 +334,9 @@ class CoordinatorActor(ControlledActor):
     # --- start -----------------------------------------------------------------------------------------------------------------
 
     async def _ready(self) -> None:
-        self.at_work()
         if self._is_open:
             return
+        self.at_work()
         async with self._opening:
             if self._is_open:
                 return

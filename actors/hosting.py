@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.pipelines import forget_oldest
+from agentraft_ray.actors.remote_executor import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, SessionChanged, StepRequest, decode, encode
 from agentraft_ray.actors.rpc.server import ClientQueue, LongPollServer
 from agentraft_ray.checkpoint.base import RunStore
@@ -324,7 +324,8 @@ class LongPollActor(ControlledActor):
 
     async def _poll(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
         """Take requests in, and return the replies that are ready, once there are any. Those of an old message are handed back."""
-        self.at_work()
+        if self._work_loop is None:
+            self.at_work()
         client_queue = self._server.of(client)
         is_old = client_queue.is_old(session, sent_at, good_for_s)
         accepts = self._accepts()

@@ -28,12 +28,12 @@ from agentraft_ray.protocol.messages import Call, CallStands, InnerCall, Specula
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import ChildRuns, lenders
+from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.sanitize import described, traceback_of
 from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, executions_of
-from agentraft_ray.runtime.threads import EventLoopThread, StepThreads, give_threads
+from agentraft_ray.runtime.threads import EventLoopThread, StepThreads, give_threads, lenders
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
 

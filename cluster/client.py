@@ -1,36 +1,499 @@
-"""A program's client of a deployment: its connections to the coordinators and the store, and the requests about runs."""
+"""A program's client of a deployment: it submits tasks in batches, gets notifications, and submits again when a coordinator dies.
+
+Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is unfinished is simply submitted
+again: what has finished meanwhile is answered from its log. Notifications are numbered and confirmed with the next question,
+so that none is lost with a reply.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import logging
 import secrets
 import time
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+import msgspec
 import uvloop
 
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import Peer
-from agentraft_ray.actors.rpc.messages import RunSubmission
+from agentraft_ray.actors.rpc.lines import Peer, PeerLost
+from agentraft_ray.actors.rpc.messages import (
+    COORDINATOR_FULL,
+    UNKNOWN_DEFINITION,
+    EventNotification,
+    Failed,
+    Loaded,
+    Notification,
+    NotificationPage,
+    Outcome,
+    RunSubmission,
+    StepsOnDemand,
+    SubmissionAccepted,
+    SubmissionReplies,
+    SubscriptionStarted,
+    decode,
+    encode,
+    result_of,
+)
+from agentraft_ray.actors.rpc.server import process_of
+from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.cluster import ray_session
-from agentraft_ray.cluster.coordinator_client import CLOSED, CoordinatorClient, Subscriber, error_of
-from agentraft_ray.errors import AgentRaftError, StoreError
+from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
+from agentraft_ray.events import event_of
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult, error_result
+from agentraft_ray.protocol.messages import Announce
+from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_record
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import Commits, RunResult, StepRun, error_result, steps_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
-from agentraft_ray.runtime.observers import EventSink
-from agentraft_ray.runtime.run_log import task_record
+from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
+from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
+from agentraft_ray.runtime.run_log import RunLogs, task_record
 from agentraft_ray.runtime.threads import EventLoopThread
 from agentraft_ray.telemetry.tracing import current_trace
 
-__all__ = ["ClusterClient"]
+__all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+_BATCH_MAX = 500
+_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
+_LOST_S_MAX = 120.0  # a coordinator that is gone for longer than this is not coming back
+CLOSED = "the cluster was closed in this program; continue with resume_all, or the same tasks, on another one over the same store"
+
+
+@dataclass(eq=False)
+class Subscription:
+    """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it is parked.
+
+    `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_event` and `on_attached` get the
+    notifications about its events. `session` = that of the coordinator that sends its notifications, "" for none yet. `is_unknown` = the
+    coordinator has asked for the definition, also where the run exists. `is_attached` = the coordinator sends this program the events of
+    the run: it will repeat any earlier notification of its end.
+    """
+
+    submission: RunSubmission
+    ended: asyncio.Future[Outcome]
+    definition: bytes = b""
+    on_waiting: Callable[[Outcome], None] | None = None
+    on_event: Callable[[EventNotification], None] | None = None
+    on_attached: Callable[[SubscriptionStarted], None] | None = None
+    accepted: asyncio.Future[SubmissionAccepted] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    session: str = ""
+    is_unknown: bool = False
+    is_attached: bool = False
+
+    def hears(self, notification: Notification) -> bool:
+        """Whether a notification is for this one: subscribers to events get no end or pause before the events."""
+        return self.is_attached or not self.submission.listening or not isinstance(notification, Outcome)
+
+
+class CoordinatorClient:
+    """One coordinator, as seen from a program.
+
+    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `lost_s_max` it is given up.
+    """
+
+    def __init__(
+        self,
+        client: str,
+        peer: Peer,
+        *,
+        pauses_s: Sequence[float] = _PAUSES_S,
+        lost_s_max: float = _LOST_S_MAX,
+    ) -> None:
+        self._client = client
+        self._peer = peer
+        self._pauses_s = pauses_s
+        self._lost_s_max = lost_s_max
+        self._subscriptions: dict[str, list[Subscription]] = {}
+        self._queue: list[Subscription] = []
+        self._registered: set[bytes] = set()
+        self._session = ""
+        self._seen = 0  # notifications of this session
+        self._is_split = False  # another session has accepted something than the one that notifies us
+        self._flusher: asyncio.Task[None] | None = None
+        self._listener: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    # --- what a cluster does ---------------------------------------------------------------------------------------------------
+
+    def follow(self, subscription: Subscription) -> None:
+        """Submit a task and follow its run, or follow one that exists. Fails at once if the client is closed."""
+        if self._is_closed:
+            self._fail(subscription, StoreUnavailable(CLOSED))
+            return
+        others = self._subscriptions.setdefault(subscription.submission.run_id, [])
+        if subscription in others:
+            return
+        others.append(subscription)
+        self._send(subscription)
+        if self._listener is None or self._listener.done():
+            self._listener = asyncio.get_running_loop().create_task(self._listen())
+
+    def forget(self, subscription: Subscription) -> None:
+        """This caller no longer waits for its run; the run continues."""
+        run_id = subscription.submission.run_id
+        left = [one for one in self._subscriptions.get(run_id, ()) if one is not subscription]
+        if left:
+            self._subscriptions[run_id] = left
+        else:
+            self._subscriptions.pop(run_id, None)
+
+    async def call(self, method: str, *args: Any) -> Any:
+        """Call the coordinator; one that is being restarted is waited for. Only for calls that may be made twice. Raises
+        StoreUnavailable."""
+        return await self._with_retries(lambda: self._peer.call(method, *args))
+
+    async def register(self, identity: bytes, definition: bytes) -> Loaded:
+        """Load a definition on the coordinator and its workers, and check that they agree on it."""
+        loaded: Loaded = decode(await self.call("register", definition), Loaded)
+        if loaded.error:
+            return loaded
+        if loaded.identity != identity:
+            why = "the cluster imports another pipeline under that name than this program has; its files differ"
+            return Loaded(loaded.identity, "FingerprintMismatch", why)
+        self._registered.add(identity)
+        return loaded
+
+    async def close(self) -> None:
+        """Stop listening; the runs continue. The futures of all that is still followed fail with StoreUnavailable."""
+        self._is_closed = True
+        tasks = [task for task in (self._flusher, self._listener) if task is not None]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for subscription in self._everyone():
+            self._fail(subscription, StoreUnavailable(CLOSED))
+
+    # --- going out -------------------------------------------------------------------------------------------------------------
+
+    def _send(self, *subscriptions: Subscription) -> None:
+        self._queue += subscriptions
+        if self._flusher is None or self._flusher.done():
+            self._flusher = asyncio.get_running_loop().create_task(self._flush())
+
+    async def _flush(self) -> None:
+        while self._queue:
+            batch, self._queue = self._queue[:_BATCH_MAX], self._queue[_BATCH_MAX:]
+            try:
+                await self._submit([one for one in await self._with_definitions(batch) if self._is_followed(one)])
+            except AgentRaftError as error:
+                for one in batch:
+                    self._fail(one, error)
+
+    def _is_followed(self, subscription: Subscription) -> bool:
+        return subscription in self._subscriptions.get(subscription.submission.run_id, ())
+
+    def _everyone(self) -> list[Subscription]:
+        return [one for others in self._subscriptions.values() for one in others]
+
+    async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
+        """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs that exist may do without it."""
+        wanted = {one.submission.definition: one.definition for one in batch if one.submission.task is not None or one.is_unknown}
+        for identity in wanted.keys() - self._registered:
+            loaded = await self.register(identity, wanted[identity])
+            if loaded.error:
+                error = error_of(loaded.error, loaded.message, {})
+                for one in [one for one in batch if one.submission.definition == identity]:
+                    if one.submission.task is not None:
+                        self._fail(one, error)
+                    else:
+                        one.submission, one.is_unknown = msgspec.structs.replace(one.submission, definition=b""), False
+        return batch
+
+    async def _submit(self, batch: Sequence[Subscription]) -> None:
+        if not batch:
+            return
+        data = encode([one.submission for one in batch])
+        submitted: SubmissionReplies = decode(await self.call("submit", self._client, data), SubmissionReplies)
+        again: list[Subscription] = []
+        for one, accepted in zip(batch, submitted.answers, strict=True):
+            if accepted.error == UNKNOWN_DEFINITION:  # never registered, or before the coordinator restarted
+                self._registered.discard(one.submission.definition)
+                one.is_unknown = True
+                again.append(one)
+            elif accepted.error == COORDINATOR_FULL:
+                again.append(one)
+            elif accepted.error:
+                self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
+            else:
+                one.session = submitted.session
+                self._is_split = self._is_split or submitted.session != self._session
+                if not one.accepted.done():
+                    one.accepted.set_result(accepted)
+        if again:
+            self._queue += again
+            await asyncio.sleep(self._pauses_s[0])
+
+    def _fail(self, subscription: Subscription, error: AgentRaftError) -> None:
+        self.forget(subscription)
+        for future in (subscription.accepted, subscription.ended):
+            if not future.done():
+                future.set_exception(type(error)(str(error), **error.fields))  # each caller raises its own
+                future.exception()  # raised where one of them is awaited
+
+    # --- coming in -------------------------------------------------------------------------------------------------------------
+
+    async def _listen(self) -> None:
+        while True:
+            try:
+                has_heard = False
+                while self._subscriptions or has_heard:  # one more poll after the last run: the next one often follows at once
+                    reply = await self._with_retries(lambda: self._peer.call("collect", self._client, self._session, self._seen))
+                    page: NotificationPage = decode(reply, NotificationPage)
+                    has_heard = bool(self._subscriptions and page.notifications)
+                    self._hear(page)
+            except AgentRaftError as error:
+                for subscription in self._everyone():
+                    self._fail(subscription, error)
+                return
+            with contextlib.suppress(AgentRaftError):  # the coordinator then forgets us at once, not after a while
+                await self._peer.call("collect", self._client, self._session, self._seen, False)
+            if not self._subscriptions:
+                return
+
+    def _hear(self, page: NotificationPage) -> None:
+        if page.session != self._session:
+            self._session, self._seen, self._is_split = page.session, 0, True
+            for subscription in self._everyone():
+                subscription.is_attached = False
+        new = page.notifications[max(0, self._seen - page.start) :]
+        self._seen = max(self._seen, page.start + len(page.notifications))
+        if self._is_split:
+            self._submit_again()
+        for notification in new:
+            self._take(notification)
+
+    def _submit_again(self) -> None:
+        """This session does not know the submissions of an earlier one."""
+        self._is_split = False
+        again = [one for one in self._everyone() if one.session not in {"", self._session}]
+        if again:
+            if any(process_of(one.session) != process_of(self._session) for one in again):
+                _log.warning("%s was restarted; %d of its runs are submitted again", self._peer.name, len(again))
+            for one in again:
+                one.session = ""
+            self._send(*again)
+
+    def _take(self, notification: Notification) -> None:
+        for subscription in [one for one in self._subscriptions.get(notification.run_id, ()) if one.hears(notification)]:
+            match notification:
+                case EventNotification():
+                    if subscription.on_event is not None:
+                        subscription.on_event(notification)
+                case SubscriptionStarted():
+                    subscription.is_attached = True
+                    if subscription.on_attached is not None:
+                        subscription.on_attached(notification)
+                case Failed():
+                    self._failed(subscription, notification)
+                case Outcome(status="waiting"):
+                    if subscription.on_waiting is not None:
+                        subscription.on_waiting(notification)
+                case Outcome():
+                    self.forget(subscription)
+                    for future, value in (
+                        (subscription.accepted, SubmissionAccepted(notification.run_id)),
+                        (subscription.ended, notification),
+                    ):
+                        if not future.done():
+                            future.set_result(value)  # type: ignore[arg-type]
+
+    def _failed(self, subscription: Subscription, notification: Failed) -> None:
+        """A coordinator cannot continue a run. A task whose run the store has lost, as after a failover, is submitted again."""
+        if notification.error == "RunNotFound" and subscription.submission.task is not None:
+            run_id = notification.run_id
+            _log.warning("run %s: the store has lost it; it is submitted again", run_id, extra={"run_id": run_id})
+            subscription.session = ""
+            self._send(subscription)
+        else:
+            self._fail(subscription, error_of(notification.error, notification.message, dict(notification.fields)))
+
+    async def _with_retries(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        pauses: Iterator[float] = iter(self._pauses_s)
+        lost_since: float | None = None
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                return await call()
+            except PeerLost as error:
+                lost_since = lost_since or loop.time()
+                lost_s = loop.time() - lost_since
+                if lost_s > self._lost_s_max:
+                    message = f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can be resumed on another cluster"
+                    raise StoreUnavailable(message) from None
+                await asyncio.sleep(next(pauses, self._pauses_s[-1]))
+
+
+def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
+    """An error that came as a value, as its class."""
+    from agentraft_ray import errors  # noqa: PLC0415 - by name
+
+    found = getattr(errors, name, None)
+    kind = found if isinstance(found, type) and issubclass(found, AgentRaftError) else AgentRaftError
+    return kind(message, **fields)
+
+
+_READ_RECORDS_MAX = 5_000
+_NOTHING = (-1, -1)  # the place before every event
+_FIRST_CLAIM = 2  # records in a log whose last one is its first claim
+
+
+class Subscriber:
+    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here."""
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        store: RunStore,
+        cipher: Cipher,
+        submission: RunSubmission,
+        sink: EventSink | None,
+        *,
+        until_waiting: bool,
+    ) -> None:
+        self._compiled = compiled
+        self._plan = compiled.plan  # a run that is over may have had another one
+        self._store = store
+        self._cipher = cipher
+        self._sink = sink
+        self.run_id = submission.run_id
+        self._started = time.perf_counter()
+        self._began_at = time.time()
+        self._is_attached = False
+        self._last = _NOTHING  # (position, n) of the last event that derives from the log
+        loop = asyncio.get_running_loop()
+        self._parked: asyncio.Future[Outcome] = loop.create_future()
+        self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
+        if until_waiting:
+            self.subscription.on_waiting = self._waits
+        if sink is not None:
+            self._notifications: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
+            self.subscription.on_event = self._notifications.put_nowait
+            self.subscription.on_attached = self._notifications.put_nowait
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it will never get the end of the run; another one may."""
+        ended = self.subscription.ended
+        return ended.done() and ended.exception() is not None
+
+    async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
+        """Submit; returns when the run is stored. Raises what refused it."""
+        client.follow(self.subscription)
+        try:
+            return await self.subscription.accepted
+        except asyncio.CancelledError:
+            client.forget(self.subscription)
+            raise
+
+    async def result(self, client: CoordinatorClient) -> RunResult:
+        """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict, StoreUnavailable ..."""
+        teller = asyncio.get_running_loop().create_task(self._tell()) if self._sink is not None else None
+        try:
+            await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
+            outcome = self._outcome()
+            if teller is not None and self._sink is not None:
+                self._notifications.put_nowait(None)
+                await teller
+                await self._sink.flush()
+        finally:
+            client.forget(self.subscription)
+            if teller is not None:
+                teller.cancel()
+        return self.result_from(outcome)
+
+    def result_from(self, outcome: Outcome) -> RunResult:
+        """The public result of an outcome; its steps are read from the log on first access."""
+        elapsed_ms = (time.perf_counter() - self._started) * 1000.0
+        # The pipeline may have changed since.
+        declared = next((one for one in self._compiled.output_types if one.step == outcome.last_step), None)
+        return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)
+
+    def _outcome(self) -> Outcome:
+        """How the run has ended or, if it is not resumed here, what it waits for."""
+        ended = self.subscription.ended
+        if self._parked.done() and (not ended.done() or ended.exception() is not None):
+            return self._parked.result()
+        return ended.result()
+
+    def _waits(self, outcome: Outcome) -> None:
+        if not self._parked.done():
+            self._parked.set_result(outcome)
+
+    def _steps(self) -> Sequence[StepRun]:
+        """How each step went, read from the log; blocks."""
+        state, limits = RunState(self.run_id), self._compiled.limits
+        commits = Commits(limits.result_steps_max)
+        while True:
+            batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
+            for stored in batch:
+                record = decode_record(self._cipher.decrypt(self.run_id, state.index, stored, state.head))
+                state.apply(record, stored)
+                commits.note(record)
+            if len(batch) < _READ_RECORDS_MAX:
+                break
+        outputs = RunOutputs(
+            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher, limits.cached_outputs_bytes_max
+        )
+        return steps_of(state, outputs, commits)
+
+    # --- events ----------------------------------------------------------------------------------------------------------------
+
+    async def _tell(self) -> None:
+        while (notification := await self._notifications.get()) is not None:
+            if isinstance(notification, SubscriptionStarted):
+                await self._catch_up(notification.index)
+                self._is_attached = True
+            elif self._is_attached:  # else it is for another one in this program, and we shall read it in the log
+                place = (notification.announce.position, notification.announce.n)
+                if place[0] < 0 or place > self._last:
+                    self._put(notification.announce)
+
+    def _put(self, announce: Announce) -> None:
+        assert self._sink is not None
+        if announce.position >= 0:
+            self._last = (announce.position, announce.n)
+        self._sink.put(event_of(self.run_id, self._plan, announce))
+
+    async def _catch_up(self, index: int) -> None:
+        """Send the events in the log before `index` that were not sent yet.
+
+        A new subscriber of an existing run gets the events of its current epoch, as in one process: from its last claim on.
+        """
+        missed: list[Announce] = []
+        begins, claim, resumed_from, started_at = self._last == _NOTHING, 0, "", 0.0
+        try:
+            async for state, record in RunLogs(self._store, self._cipher).replay(self.run_id):
+                if state.index > index:
+                    break
+                self._plan = state.plan
+                if type(record) is OwnerClaimed and state.index > _FIRST_CLAIM and state.admitted_at < self._began_at:
+                    claim, resumed_from, started_at = state.index - 1, resumed(state), state.admitted_at
+                elif type(record) is RunFinished:
+                    claim = 0  # subscribers of a finished run get all of its events
+                missed += announcements_of(state, record)
+        except AgentRaftError as error:
+            about = {"run_id": self.run_id}
+            _log.warning("run %s: its earlier events could not be read from its log: %s", self.run_id, error, extra=about)
+        if begins and claim:
+            self._put(Announce("run_start", -1, 0, detail=resumed_from, at=started_at))
+        first = (claim, -1) if begins else self._last
+        for announce in missed:
+            if (announce.position, announce.n) > first:
+                self._put(announce)
 
 
 class ClusterClient:
@@ -127,7 +590,8 @@ class ClusterClient:
         return result if isinstance(error, StoreError) else replace(result, status="failed", waiting_for=())
 
     def _client_for(self, run_id: str) -> CoordinatorClient:
-        return self._coordinator_clients[names.shard_of(run_id, self.coordinators)]
+        clients = self._coordinator_clients
+        return clients[0] if len(clients) == 1 else clients[names.shard_of(run_id, len(clients))]
 
     def new_store(self) -> ClusterStore:
         """A store object for another event loop; the caller opens and closes it there."""

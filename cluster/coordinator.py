@@ -7,20 +7,19 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-from agentraft_ray.cluster.client import ClusterClient
-from agentraft_ray.cluster.coordinator_client import Subscriber
+from agentraft_ray.cluster.client import ClusterClient, Subscriber
 from agentraft_ray.errors import StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import waits_for_run
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
 from agentraft_ray.runtime.executor import Environment
 from agentraft_ray.runtime.observers import EventHook, EventSink
 from agentraft_ray.runtime.run_log import run_id_of
+from agentraft_ray.runtime.threads import waits_for_run
 
 __all__ = ["ClusterCoordinator", "ClusterRun"]
 

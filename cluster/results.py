@@ -13,15 +13,14 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 from typing import Any
 
 from agentraft_ray.actors.rpc.messages import Outcome
-from agentraft_ray.cluster.client import ClusterClient
-from agentraft_ray.cluster.coordinator_client import CLOSED, Subscriber
+from agentraft_ray.cluster.client import CLOSED, ClusterClient, Subscriber
 from agentraft_ray.cluster.progress import Progress, ProgressLine, Tally
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import waits_for_run
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray.runtime.threads import waits_for_run
 
 __all__ = ["Results"]
 

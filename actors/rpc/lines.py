@@ -21,6 +21,7 @@ import struct
 import tempfile
 import time
 import traceback
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import Any, Protocol
@@ -30,7 +31,7 @@ import msgspec
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.private_files import private_folder
 
-__all__ = ["Line", "LineAddress", "LineServer", "Peer", "PeerLost", "connect"]
+__all__ = ["Line", "LineAddress", "LinePeer", "LineServer", "Peer", "PeerLost", "connect"]
 
 
 class PeerLost(AgentRaftError):
@@ -364,6 +365,41 @@ class Line(_Frames):
 
     def _lost(self) -> PeerLost:
         return PeerLost(f"the connection to actor {self.name} is broken", peer=self.name)
+
+
+class LinePeer(ABC):
+    """An actor that is called over a line, one for each event loop. The methods `about_process` are called through its host instead."""
+
+    def __init__(self, name: str, about_process: frozenset[str]) -> None:
+        self.name = name
+        self._about_process = about_process
+        self._lines: dict[asyncio.AbstractEventLoop, asyncio.Future[Line]] = {}
+
+    async def call(self, method: str, *args: Any) -> Any:
+        """What `method` returns. Raises PeerLost when the actor is gone, and AgentRaftError for what the method raised: a bug."""
+        if method in self._about_process:
+            return await self._ask_process(method, *args)
+        return await (await self._line()).call(method, args)
+
+    async def _line(self) -> Line:
+        """The connection of the running event loop; a new one if there is none, or it is broken."""
+        loop = asyncio.get_running_loop()
+        connecting = self._lines.get(loop)
+        if connecting is None or (
+            connecting.done() and (connecting.cancelled() or connecting.exception() is not None or connecting.result().is_lost)
+        ):
+            self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
+            connecting = self._lines[loop] = loop.create_task(self._connect())
+            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all its callers may have given up
+        return connecting.result() if connecting.done() else await asyncio.shield(connecting)
+
+    @abstractmethod
+    async def _connect(self) -> Line:
+        """A new line. Raises PeerLost."""
+
+    @abstractmethod
+    async def _ask_process(self, method: str, *args: Any) -> Any:
+        """Call a method without the line. Raises as `call` does."""
 
 
 async def connect(name: str, address: LineAddress) -> Line:

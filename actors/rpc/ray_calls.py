@@ -13,7 +13,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from agentraft_ray.actors.rpc.lines import Line, LineAddress, Peer, PeerLost, connect
+from agentraft_ray.actors.rpc.lines import Line, LineAddress, LinePeer, Peer, PeerLost, connect
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.errors import AgentRaftError
@@ -39,46 +39,27 @@ _OVER_RAY = frozenset(
 """For calls about a process, and those that must reach one whose work loop is blocked. All else goes over a line."""
 
 
-class RayPeer:
+class RayPeer(LinePeer):
     """A named actor. It is looked up at the first call, and again after it was lost: what has the name by then is asked."""
 
     def __init__(self, name: str) -> None:
-        self.name = name
+        super().__init__(name, _OVER_RAY)
         self._handle: Any = None
-        self._lines: dict[asyncio.AbstractEventLoop, asyncio.Future[Line]] = {}
 
     def __repr__(self) -> str:
         return f"RayPeer({self.name!r})"
 
-    async def call(self, method: str, *args: Any) -> Any:
-        """What `method` returns. Raises PeerLost when the actor is gone, and AgentRaftError for what the method raised: a bug."""
-        if method in _OVER_RAY:
-            return await self._ask_ray(method, *args)
-        return await (await self._line()).call(method, args)
-
-    async def _line(self) -> Line:
-        """The connection of the running event loop; a new one if there is none, or it is broken."""
-        loop = asyncio.get_running_loop()
-        connecting = self._lines.get(loop)
-        if connecting is None or (
-            connecting.done() and (connecting.cancelled() or connecting.exception() is not None or connecting.result().is_lost)
-        ):
-            self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
-            connecting = self._lines[loop] = loop.create_task(self._connect())
-            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all its callers may have given up
-        return connecting.result() if connecting.done() else await asyncio.shield(connecting)
-
     async def _connect(self) -> Line:
         try:
-            address: LineAddress = decode(await self._ask_ray("listen", False), LineAddress)
+            address: LineAddress = decode(await self._ask_process("listen", False), LineAddress)
             if not address.is_here:
-                address = decode(await self._ask_ray("listen", True), LineAddress)
+                address = decode(await self._ask_process("listen", True), LineAddress)
             return await connect(self.name, address)
         except (OSError, TimeoutError) as error:
             self._handle = None
             raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None
 
-    async def _ask_ray(self, method: str, *args: Any) -> Any:
+    async def _ask_process(self, method: str, *args: Any) -> Any:
         handle = self._handle
         if handle is None:
             handle = self._handle = await asyncio.to_thread(find, self.name)

@@ -6,11 +6,7 @@ import asyncio
 import contextlib
 import logging
 import re
-import threading
-import weakref
-from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError, RunNotFound
@@ -20,9 +16,9 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
-from agentraft_ray.telemetry.logs import running_step
 
-__all__ = ["ChildRuns", "Lender", "child_id", "lenders", "waits_for_run"]
+__all__ = ["ChildRuns", "child_id"]
+
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -120,42 +116,3 @@ def child_id(parent: str, *parts: bytes) -> str:
             f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its pipeline run itself?", run_id=parent
         )
     return f"{origin[:_ORIGIN_CHARS_MAX]}.{depth}.{digest_of_parts(parent.encode(), *parts).hex()[:16]}"
-
-
-class Lender(Protocol):
-    """A host of steps whose places are few."""
-
-    def lends(self, step: object, waits: bool) -> None:
-        """The step with this context waits for another run, or continues. Called from any thread."""
-
-
-lenders: weakref.WeakSet[Lender] = weakref.WeakSet()
-"""The hosts in this process."""
-
-_waits: Counter[int] = Counter()  # for how many runs a step waits, by the id of its context
-_mutex = threading.Lock()
-
-
-@contextmanager
-def waits_for_run() -> Iterator[None]:
-    """Inside, the step whose code calls this only waits. Does nothing outside of steps."""
-    step = running_step.get()
-    if step is None or not lenders:
-        yield
-        return
-    _tell(step, 1)
-    try:
-        yield
-    finally:
-        _tell(step, -1)
-
-
-def _tell(step: object, change: int) -> None:
-    with _mutex:  # a step may wait for several runs at a time, and continues with the last of them
-        _waits[id(step)] += change
-        count = _waits[id(step)]
-        if not count:
-            del _waits[id(step)]
-        if count == max(change, 0):
-            for lender in list(lenders):
-                lender.lends(step, change > 0)

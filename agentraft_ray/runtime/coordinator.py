@@ -35,7 +35,6 @@ from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.records import Record, RunParked, TaskRecord, Wait, is_for_people, needs_operator
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits, RunResult, error_result, result_of
-from agentraft_ray.runtime.child_runs import waits_for_run
 from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, end_unattended, is_undecided, push, reopen
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.executor import Environment, LocalEngine, LocalRun
@@ -53,7 +52,7 @@ from agentraft_ray.runtime.run_log import (
     task_record,
 )
 from agentraft_ray.runtime.store_watcher import StoreWatcher
-from agentraft_ray.runtime.threads import lasting_loop
+from agentraft_ray.runtime.threads import lasting_loop, waits_for_run
 from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
 
 __all__ = ["Coordinator", "LocalRuns", "RunHandle"]
@@ -306,7 +305,8 @@ class LocalRuns:
             if rewound or self._is_closing:
                 await self.engine.park(run, rewound_record(rewound) if rewound else RunParked.on([Wait("drained")], time.time()))
             else:
-                self.watcher.watch()
+                if self.watcher.timer is None:
+                    self.watcher.watch()
                 await self.engine.drive(run, commands)
         except OwnershipLost:
             raise
@@ -320,7 +320,8 @@ class LocalRuns:
                 self.recovery.known.forget(run_id)
             elif not rewound or log.index > claimed.index:  # as long as it is not parked, a rewind must not be forgotten
                 self.recovery.remember(run)
-            await self.watcher.rest()
+            if self.watcher.poller is not None:
+                await self.watcher.rest()
         result = await result_of(state, run.outputs, commits, started)
         result.resume_at = run.machine.wake_at if state.finished is None else None
         return result

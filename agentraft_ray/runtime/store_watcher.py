@@ -38,26 +38,27 @@ class StoreWatcher:
         self._take = take
         self._waiting: dict[str, list[asyncio.Event]] = {}
         self._lengths: dict[str, int] = {}  # of logs that are to be watched for growth
-        self._poller: asyncio.Task[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        # Both are None while it rests. Runs that are over before the first poll find the timer set, and no poller.
+        self.timer: asyncio.TimerHandle | None = None
+        self.poller: asyncio.Task[None] | None = None
         self._turns = [0, 0]
         self._is_lost = False
 
     def watch(self) -> None:
         """Start, unless it has started."""
-        if self._timer is None and (self._poller is None or self._poller.done()):  # no task for runs that are over before the first poll
-            self._timer = asyncio.get_running_loop().call_later(self._poll_s, self._start)
+        if self.timer is None and (self.poller is None or self.poller.done()):  # no task for runs that are over before the first poll
+            self.timer = asyncio.get_running_loop().call_later(self._poll_s, self._start)
 
     def _start(self) -> None:
-        self._timer = None
+        self.timer = None
         if self._active or self._waiting:
-            self._poller = asyncio.create_task(self._poll(), name="store watcher")
+            self.poller = asyncio.create_task(self._poll(), name="store watcher")
 
     async def rest(self) -> None:
         """Stop polling if there is nothing to watch."""
         if self._active or self._waiting:
             return
-        poller, self._poller = self._poller, None
+        poller, self.poller = self.poller, None
         if poller is not None:
             poller.cancel()
             await asyncio.wait([poller])

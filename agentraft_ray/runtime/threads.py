@@ -10,20 +10,23 @@ import logging
 import os
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Coroutine
+import weakref
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.sanitize import described
+from agentraft_ray.telemetry.logs import running_step
 from agentraft_ray.tracebacks import at_work
 
-__all__ = ["EventLoopThread", "StepThreads", "WatchedLoop", "give_threads", "lasting_loop"]
+__all__ = ["EventLoopThread", "Lender", "StepThreads", "WatchedLoop", "give_threads", "lasting_loop", "lenders", "waits_for_run"]
 
 
 P = ParamSpec("P")
@@ -448,3 +451,45 @@ def _forget_loops() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_loops)
+
+
+# --- steps that only wait lend their places ---------------------------------------------------------------------------------------
+
+
+class Lender(Protocol):
+    """A host of steps whose places are few."""
+
+    def lends(self, step: object, waits: bool) -> None:
+        """The step with this context waits for another run, or continues. Called from any thread."""
+
+
+lenders: weakref.WeakSet[Lender] = weakref.WeakSet()
+"""The hosts in this process."""
+
+_waits: Counter[int] = Counter()  # for how many runs a step waits, by the id of its context
+_mutex = threading.Lock()
+
+
+@contextmanager
+def waits_for_run() -> Iterator[None]:
+    """Inside, the step whose code calls this only waits. Does nothing outside of steps."""
+    step = running_step.get()
+    if step is None or not lenders:
+        yield
+        return
+    _tell(step, 1)
+    try:
+        yield
+    finally:
+        _tell(step, -1)
+
+
+def _tell(step: object, change: int) -> None:
+    with _mutex:  # a step may wait for several runs at a time, and continues with the last of them
+        _waits[id(step)] += change
+        count = _waits[id(step)]
+        if not count:
+            del _waits[id(step)]
+        if count == max(change, 0):
+            for lender in list(lenders):
+                lender.lends(step, change > 0)

@@ -36,7 +36,7 @@ from agentraft_ray.checkpoint.connections import Reply
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import LoopState, RedisCheckpointStore
 from agentraft_ray.checkpoint.scripts import TRANSITION, frame, sha1
-from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscriber
+from agentraft_ray.cluster.client import CoordinatorClient, Subscriber
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepContext

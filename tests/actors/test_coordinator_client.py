@@ -27,8 +27,8 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster.client import CoordinatorClient, Subscription
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
-from agentraft_ray.cluster.coordinator_client import CoordinatorClient, Subscription
 from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import StoreUnavailable

@@ -16,7 +16,7 @@ from agentraft_ray.actors.pending_runs import PendingRun
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster.coordinator_client import Subscriber
+from agentraft_ray.cluster.client import Subscriber
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings

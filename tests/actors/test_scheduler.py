@@ -10,8 +10,7 @@ import msgspec
 import pytest
 
 from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, Verifier, VerifyInput
-from agentraft_ray.actors.pipelines import LiveRun
-from agentraft_ray.actors.remote_executor import RemoteExecutor
+from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered, decode, encode
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
 from agentraft_ray.checkpoint.codec import encode_output
