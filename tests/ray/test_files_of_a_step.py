@@ -16,7 +16,7 @@ from agentraft_ray.cluster import Cluster
 
 IN_ONE_PROCESS, ON_A_CLUSTER = 20, 35
 _PACKAGE = f"{Path(agentraft_ray.__file__).parent}/"
-_RUNS = 20
+_RUNS = 50
 
 
 async def greet(ctx: StepContext) -> str:
@@ -33,12 +33,15 @@ def _calls_of(program: int) -> Path:
 
 
 def trace_thread(calls: Path) -> None:
-    """From now on, note the time and the file of every call of our code on this thread."""
+    """From now on, note the time and the file of the calls of our code on this thread."""
+    file, last = os.open(calls, os.O_WRONLY | os.O_CREAT | os.O_APPEND), ("", 0.0)
 
     def note(frame: FrameType, event: str, _: Any) -> None:
-        if event == "call" and frame.f_code.co_filename.startswith(_PACKAGE):
-            with calls.open("a") as file:
-                file.write(f"{time.monotonic()} {frame.f_code.co_filename.removeprefix(_PACKAGE)}\n")
+        nonlocal last
+        name = frame.f_code.co_filename
+        if event == "call" and name.startswith(_PACKAGE) and (name != last[0] or time.monotonic() > last[1] + 0.0001):
+            last = name, time.monotonic()
+            os.write(file, f"{last[1]} {name.removeprefix(_PACKAGE)}\n".encode())
 
     sys.setprofile(note)
 
