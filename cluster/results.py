@@ -160,7 +160,7 @@ class Results:
         for _ in range(count if self._cluster.is_closed else min(count, _FOLLOWED_AT_ONCE)):  # the loop of a closed one ends soon
             task, context = self._new.popleft()
             context.run(self._follow, task)  # its run is traced within the caller's span
-        if self._new:
+        if self._new and not self._is_following:
             self._is_following = True
             asyncio.get_running_loop().call_soon(self._follow_new)
 

@@ -85,8 +85,7 @@ class RunMachine(Run):
             self._take_command(event)
         else:
             self._tick()
-        if len(self.attempts) != len(self.state.ready):
-            self._open_attempts()
+        self._open_attempts()
         self._conclude()
 
     def drain(self, now: float) -> None:
@@ -185,7 +184,7 @@ class RunMachine(Run):
     def _open_attempts(self) -> None:
         """Open an attempt at every ready step that has none. Rules only close attempts, and never start one themselves."""
         state, attempts = self.state, self.attempts
-        if not self._is_started:
+        if not self._is_started or len(attempts) == len(state.ready):
             return
         for step in sorted(state.ready):
             while step in state.ready and step not in attempts and state.finished is None:  # an attempt may be over at once

@@ -94,9 +94,14 @@ def open_attempt(run: Run, step: int) -> None:
 
 
 def _begin_first(run: Run, attempt: Attempt) -> None:
-    """Dispatch a first attempt at once if its breaker is closed. A retry always asks: the failure before it must count first."""
+    """Dispatch a first attempt at once if its breaker is closed.
+
+    Asking delays the dispatch until the last append is stored, and some runs need that. A failure must count before its retry asks. A
+    reservation must follow the refunds of other steps. A listener must not hear of a step that a cancellation overtakes.
+    """
     policies = run.policies
-    if run.permit_now is not None and policies.breaker and not policies.speculate_max and run.state.parked is None:
+    is_plain = policies.breaker and policies.budget is None and not policies.speculate_max and not run.listening
+    if is_plain and run.permit_now is not None and run.state.parked is None:
         attempt.permit = run.permit_now(run.plan.scope(attempt.step), run.attempt_id(attempt.step, 0, 0), run.state.run_id)
     if attempt.permit is None:
         ask_permit(run, attempt)

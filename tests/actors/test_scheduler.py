@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -22,6 +22,7 @@ from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, enco
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
+from agentraft_ray.runtime.executor import LocalBreakers
 from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier import CallableVerifier
@@ -59,11 +60,13 @@ class Breakers:
 class Hosted(HostedPipeline):
     """A pipeline without a definition."""
 
-    def __init__(self, verifier: Verifier | None = None, names: str = "a", budget: Budget | None = None) -> None:
-        pipeline = Pipeline([Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
+    def __init__(
+        self, verifier: Verifier | None = None, names: str = "a", budget: Budget | None = None, steps: Sequence[Step] = ()
+    ) -> None:
+        pipeline = Pipeline(list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
         super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
-        self.groups = ("",) * len(names)
-        self.seconds = [1.0] * len(names)
+        self.groups = ("",) * len(pipeline)
+        self.seconds = [1.0] * len(pipeline)
         self.use_breakers(Breakers())
 
 
@@ -234,3 +237,68 @@ def test_a_verdict_that_was_called_off_is_not_asked_for_again_when_its_verifier_
     scheduler.take("run", [cancel_command("somebody")])
     scheduler.executor.lost(judges.sent[:1])
     assert len(judges.sent) == 1
+
+
+def say(ctx: object) -> str:
+    return "Done."
+
+
+def with_closed_breakers(*steps: Step, budget: Budget | None = None) -> tuple[Scheduler[LiveRun], LiveRun, Requests]:
+    """A run that is not adopted yet, whose breakers give permits at once. Replies are fed in batches, as on a cluster."""
+    hosted, workers = Hosted(steps=steps, budget=budget), Requests()
+    hosted.use_breakers(LocalBreakers(hosted.compiled.policy, None))
+    scheduler = scheduler_of(workers)
+    scheduler.executor.on_answer = scheduler.feed
+    return scheduler, run(hosted, "run"), workers
+
+
+def reply_to_all(scheduler: Scheduler[LiveRun], workers: Requests) -> None:
+    sent, workers.sent = workers.sent, []
+    scheduler.executor.replied([Answered(one.ticket, StepReturned(one.command.call, encode_output("Done."), Cost(10))) for one in sent])
+    scheduler.advance()
+
+
+def store_all(scheduler: Scheduler[LiveRun]) -> None:
+    while scheduler.appends:
+        store_appends(scheduler)
+
+
+def test_a_step_with_a_permit_at_once_starts_only_when_the_commit_before_it_is_stored() -> None:
+    scheduler, live, workers = with_closed_breakers(Step("a", say), Step("b", say))
+    scheduler.adopt(live)
+    reply_to_all(scheduler, workers)
+    assert live.machine.permits()
+    assert not workers.sent
+    store_all(scheduler)
+    assert [one.command.step for one in workers.sent] == [1]
+
+
+def test_a_budget_is_reserved_for_a_step_after_its_parents_siblings_have_given_theirs_back() -> None:
+    steps = Step("a", say, after=[]), Step("b", say, after=[]), Step("c", say, after=["a"])
+    scheduler, live, workers = with_closed_breakers(*steps, budget=Budget(tokens=200, reserve=Cost(100)))
+    scheduler.adopt(live)
+    for _ in range(3):
+        store_all(scheduler)
+        reply_to_all(scheduler, workers)
+    assert live.state.finished is not None
+    assert live.state.finished.outcome == "succeeded"
+
+
+def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_step() -> None:
+    scheduler, live, workers = with_closed_breakers(Step("a", say), Step("b", say), budget=Budget(attempts=2))
+    scheduler.adopt(live)
+    store_all(scheduler)
+    reply_to_all(scheduler, workers)
+    scheduler.release(live)
+    store_all(scheduler)
+    assert live.state.attempts_started == 1
+
+
+def test_a_run_that_is_adopted_with_a_cancellation_announces_no_step() -> None:
+    scheduler, live, workers = with_closed_breakers(Step("a", say))
+    announced: list[str] = []
+    scheduler.on_event, live.machine.listening = lambda _, announce: announced.append(announce.type), True
+    scheduler.adopt(live, [cancel_command("ann")])
+    store_all(scheduler)
+    assert announced == ["command_taken", "run_failed"]
+    assert not workers.sent
