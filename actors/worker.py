@@ -32,7 +32,7 @@ from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.sanitize import described, traceback_of
-from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, executions_of
+from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, count_executions
 from agentraft_ray.runtime.threads import EventLoopThread, StepThreads, give_threads, lenders
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
@@ -293,11 +293,11 @@ class WorkerActor(LongPollActor):
     def reply(self, request: Request, done: StepReturned | SpeculationReturned | StepRaised) -> Reply:
         """The outcome of a step, as the coordinator gets it."""
         self._lent.take_back(request)
-        counter = self._counters.get(request.ask.definition)
+        ask = request.ask
+        counter = self._counters.get(ask.definition)
         if counter is not None:
-            for step, seconds in executions_of(request.definition.plan, request.ask.command.step, done):
-                counter.ran(step, seconds)
-        return Answered(request.ask.ticket, done)
+            count_executions(counter, request.definition.plan, ask.command.step, done)
+        return Answered(ask.ticket, done)
 
     def failed(self, request: Request, error: BaseException) -> Reply:
         """A step that could not start, or that ended its own task."""

@@ -60,7 +60,7 @@ from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.observers import Mirror
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.scheduler import ActiveRun, AppendQueue, Scheduler
-from agentraft_ray.runtime.step_runner import Job, RunningStep, StepRunner, TaskPool, executions_of
+from agentraft_ray.runtime.step_runner import Job, RunningStep, StepRunner, TaskPool, count_executions
 from agentraft_ray.runtime.threads import StepThreads
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.telemetry.tracing import RunTrace
@@ -281,8 +281,7 @@ class LocalExecutor:
             work = run.trace.within(command, work)
         event = await work
         if run.hosted.counter is not None:
-            for one, seconds in executions_of(run.state.plan, step, event):
-                run.hosted.counter.ran(one, seconds)
+            count_executions(run.hosted.counter, run.state.plan, step, event)
         return event
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:

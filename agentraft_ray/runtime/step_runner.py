@@ -42,9 +42,10 @@ from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
 from agentraft_ray.runtime.threads import StepThreads, WatchedLoop
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 from agentraft_ray.telemetry.logs import running_step
+from agentraft_ray.telemetry.metrics import PipelineCounter
 from agentraft_ray.tracebacks import at_work
 
-__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepRunner", "TaskPool", "ends_us", "executions_of"]
+__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepRunner", "TaskPool", "count_executions", "ends_us"]
 
 
 T = TypeVar("T")
@@ -419,11 +420,13 @@ class SpeculativeSteps:
         return event
 
 
-def executions_of(plan: Plan, step: int, event: StepReturned | SpeculationReturned | StepRaised) -> list[tuple[int, float]]:
-    """The steps that were run for an event about `step`, each with the seconds that it took."""
+def count_executions(counter: PipelineCounter, plan: Plan, step: int, event: StepReturned | SpeculationReturned | StepRaised) -> None:
+    """Count the steps that were run for an event about `step`, each with the seconds that it took."""
     if not isinstance(event, SpeculationReturned):
-        return [(step, event.cost.seconds)]
-    return [(one, made.cost.seconds) for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False)]
+        counter.ran(step, event.cost.seconds)
+        return
+    for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False):
+        counter.ran(one, made.cost.seconds)
 
 
 class StepRunner:

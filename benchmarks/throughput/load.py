@@ -68,7 +68,6 @@ class OurLoad:
 
     def __init__(self, cluster: Cluster, directory: Path, workers: int) -> None:
         self.cluster = cluster
-        self.settings = {"workers": workers, "durability": "fsync", "store": "embedded", "verifier": RULES.identity}
         stats = cluster.stats()
         pids: dict[str, list[int]] = {}
         for name, figures in stats.items():
@@ -76,6 +75,8 @@ class OurLoad:
         server = EmbeddedServer(directory).pid
         assert server is not None
         self._coordinators = pids["coordinators"]
+        sizes = {"coordinators": len(self._coordinators), "workers": workers}
+        self.settings = {**sizes, "durability": "fsync", "store": "embedded", "verifier": RULES.identity}
         self._meter = CpuMeter(pids | {"server": [server], "driver": [os.getpid()]}, ray_worker=self._coordinators[0])
         self._rounds: dict[tuple[int, int, bool], int] = {}
 
