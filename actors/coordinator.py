@@ -41,7 +41,7 @@ from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.messages import Announce, CallStands, StepCalled
+from agentraft_ray.protocol.messages import Announce, CallAcknowledged, StepCalled
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.run_log import RunLogs
@@ -258,13 +258,13 @@ class CoordinatorActor(ControlledActor):
         return encode(live.state.task) if step < 0 else (await live.outputs.fetch([step]))[step]
 
     async def record(self, run_id: str, called: bytes) -> bytes:
-        """Append an inner call of a running step (`StepCalled`) to the log of its run. Returns `CallStands` when it is stored, None if the
-        step is no longer awaited."""
+        """Append an inner call of a running step (`StepCalled`) to the log of its run. Returns `CallAcknowledged` when it is stored,
+        None if the step is no longer awaited."""
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         if live is None:
             return encode(None)
-        done: asyncio.Future[CallStands | None] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         self.scheduler.record(live, decode(called, StepCalled), done)
         return encode(await done)
 

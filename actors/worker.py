@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.protocol.messages import Call, CallStands, InnerCall, SpeculationReturned, StepCalled, StepRaised, StepReturned
+from agentraft_ray.protocol.messages import Call, CallAcknowledged, InnerCall, SpeculationReturned, StepCalled, StepRaised, StepReturned
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
@@ -80,10 +80,12 @@ class CoordinatorRecorder:
         self._run_id = run_id
         self._call = call
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallStands | None:
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallAcknowledged | None:
         """See `Recorder`."""
-        stands: CallStands | None = decode(await self._ask("record", encode(StepCalled(self._call, 0, made, cost))), CallStands | None)
-        return stands
+        answer: CallAcknowledged | None = decode(
+            await self._ask("record", encode(StepCalled(self._call, 0, made, cost))), CallAcknowledged | None
+        )
+        return answer
 
     async def recorded(self, position: int) -> CallRecorded | None:
         """See `Recorder`."""

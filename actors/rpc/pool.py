@@ -370,7 +370,8 @@ class PoolPeer:
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
-            if type(reply) is Answered and not self._waits and not self._cancelled and self.open.pop(reply.ticket, None):  # most are
+            if type(reply) is Answered and not self._waits and not self._cancelled and reply.ticket in self.open:  # most are
+                del self.open[reply.ticket]
                 good.append(reply)
                 continue
             if isinstance(reply, SessionChanged) or (request := self.open.get(reply.ticket)) is None:

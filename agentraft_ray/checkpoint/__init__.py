@@ -1,7 +1,6 @@
 """Stores: they keep the logs of runs. Importing this imports no server client; `RedisCheckpointStore` is loaded when first named.
 
-To add a store, implement `RunStore` (`base.py`), check it with `agentraft_ray.testing.store_conformance`, and pass it as ``wrap(store=)``.
-Names and URLs of stores are resolved in `api.py`. Appends are fenced in `scripts.py` (Redis, in Lua) and in `memory.py`.
+`base.py` has the port, and says how to add a store.
 """
 
 from __future__ import annotations

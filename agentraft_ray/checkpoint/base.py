@@ -1,4 +1,7 @@
-"""The store port: run logs that only their owner can extend, and the simpler port of checkpoints.
+"""The store port: `RunStore`, run logs that only their owner can extend. `CheckpointStore` is a simpler one that only mirrors commits.
+
+To add a store, implement `RunStore`, check it with `agentraft_ray.testing.store_conformance`, and pass it as ``wrap(store=)``. Names and
+URLs of stores are resolved in `api.py`. Appends are fenced in `scripts.py` (Redis, in Lua) and in `memory.py`.
 
 A log is a list of opaque records under a hash chain. What is in a record is the protocol's business; the store guards who may
 append, where, and that it happens once. Every call that changes a log is atomic: all of it or nothing.

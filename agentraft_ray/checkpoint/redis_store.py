@@ -1,4 +1,4 @@
-"""`RedisCheckpointStore` under a second module name."""
+"""`RedisCheckpointStore` under its module name in the first SDK. The store itself is in `redis.py`."""
 
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 

@@ -20,7 +20,7 @@ __all__ = [
     "AnyCommand",
     "AnyEvent",
     "Call",
-    "CallStands",
+    "CallAcknowledged",
     "CancelAttempt",
     "CommandReceived",
     "InnerCall",
@@ -136,7 +136,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StepCalled(_Event, frozen=True):
-    """A running step has called something. `CallStands` with this `number` answers when that is in the log. Sent twice, it counts once."""
+    """A running step has called something. `CallAcknowledged` with this `number` answers when it is stored. Sent twice, it counts once."""
 
     call: Call
     number: int
@@ -285,7 +285,7 @@ class Verify(_Event, frozen=True):
     speculative: tuple[Payload, ...] = ()
 
 
-class CallStands(_Event, frozen=True):
+class CallAcknowledged(_Event, frozen=True, tag="CallStands"):
     """The answer to a running step about its `StepCalled`. An effect that had begun before is at `position`: it `is_over`, or it is unknown
     whether it happened, or (`is_busy`) another step is at it right now. `answer` = what people have said to a question before.
 
@@ -344,7 +344,7 @@ class Announce(_Event, frozen=True):
     at: float = 0.0
 
 
-AnyCommand = RunStep | Verify | CallStands | CancelAttempt | AcquirePermit | ReleasePermit | ShutScope | Announce
+AnyCommand = RunStep | Verify | CallAcknowledged | CancelAttempt | AcquirePermit | ReleasePermit | ShutScope | Announce
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):

@@ -18,7 +18,7 @@ from agentraft_ray.protocol import budget, outage, speculation
 from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, Speculation, leader
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
-    CallStands,
+    CallAcknowledged,
     CommandReceived,
     InnerCall,
     PermitDenied,
@@ -280,21 +280,21 @@ def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, specu
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     """The running step has called something. It gets the result, or continues, when that is in the log."""
-    answer, cost, short = CallStands(event.number), event.cost, budget.used_up(run, attempt)
+    answer, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
     for made in event.made:
         if short is not None and made.stage == "began":  # what has happened is recorded all the same
             break
         if made.kind == "question":
             known = run.state.answers.get(made.id)
             if known is not None or made.id in run.state.questions.get(attempt.step, ()):
-                answer = CallStands(event.number, answer=known)
+                answer = CallAcknowledged(event.number, answer=known)
                 continue
         elif made.kind in ("effect", "run"):
             effect = run.state.effects.get(made.id)
             if effect is not None and (effect.is_over or made.stage == "began"):
                 other = run.attempts.get(effect.step)
                 is_busy = other not in (None, attempt) and other.phase is RUNNING and other.number == effect.attempt
-                answer = CallStands(event.number, effect.position, effect.is_over, is_busy and not effect.is_over)
+                answer = CallAcknowledged(event.number, effect.position, effect.is_over, is_busy and not effect.is_over)
                 continue
         elif made.id in run.state.calls.get(attempt.step, ()):  # the message came twice
             cost = FREE

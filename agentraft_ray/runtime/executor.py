@@ -36,7 +36,7 @@ from agentraft_ray.protocol.messages import (
     Announce,
     AnyEvent,
     Call,
-    CallStands,
+    CallAcknowledged,
     InnerCall,
     PermitDenied,
     PermitGranted,
@@ -150,9 +150,9 @@ class LocalRecorder:
         self._call = call
         self._record = record
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallStands | None:
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallAcknowledged | None:
         """See `Recorder`."""
-        done: asyncio.Future[CallStands | None] = asyncio.get_running_loop().create_future()
+        done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
         self._record(self._run, StepCalled(self._call, 0, made, cost), done)
         return await done
 
@@ -180,7 +180,7 @@ class LocalExecutor:
         logs: RunLogs,
         answered: Callable[[LocalRun, AnyEvent, int], None],
         broken: Callable[[LocalRun, Exception], None],
-        record: Callable[[LocalRun, StepCalled, asyncio.Future[CallStands | None]], None],
+        record: Callable[[LocalRun, StepCalled, asyncio.Future[CallAcknowledged | None]], None],
         children: ChildRuns | None = None,
     ) -> None:
         self._runner = runner
@@ -517,7 +517,7 @@ class LocalEngine:
         self._fed = 0
         self._appends.after(self.scheduler.advance)
 
-    def _record(self, run: LocalRun, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
+    def _record(self, run: LocalRun, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
         self._appends.after(self.scheduler.record, run, event, done)
 
     def _broken(self, run: LocalRun, error: Exception) -> None:

@@ -38,7 +38,7 @@ from agentraft_ray.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task
-from agentraft_ray.protocol.messages import CallStands, InnerCall
+from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, ErrorInfo, Question
 from agentraft_ray.result import RunResult
@@ -75,7 +75,7 @@ class AttemptOver(BaseException):
 class Recorder(Protocol):
     """The owner of a run, as the host of one of its steps reaches it. Used on the host's event loop."""
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallStands | None:
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallAcknowledged | None:
         """Put calls into the log of the run; returns when they are there. None: the attempt was abandoned."""
 
     async def recorded(self, position: int) -> CallRecorded | None:
@@ -182,10 +182,10 @@ class StepCalls:
             self._counts[place] += 1
         run_id = child_id(ctx.keys_of or ctx.run_id, place, b"%d" % count)
 
-        async def child(stands: CallStands) -> Any:
+        async def child(acknowledged: CallAcknowledged) -> Any:
             assert self._recorder is not None
-            result = await self._recorder.run(pipeline, task, run_id, stands.budget)
-            new, self._used[run_id] = result.cost.less(stands.used), result.cost
+            result = await self._recorder.run(pipeline, task, run_id, acknowledged.budget)
+            new, self._used[run_id] = result.cost.less(acknowledged.used), result.cost
             ctx.cost = ctx.cost + Cost(new.tokens, new.usd, 0.0, new.known_usd)
             result.raise_for_error()
             return result.output
@@ -222,9 +222,9 @@ class StepCalls:
     async def _ask(self, way: _Way, name: bytes, question: Question) -> str:
         """The answer, if there is one. Else the attempt is stopped from outside: no framework can take that for an error of its own."""
         made = InnerCall(name, "question", "began", question.text[:_NAME_CHARS_MAX], b"", question=question)
-        stands = await self._record(way, made)
-        if stands.answer is not None:
-            return stands.answer
+        acknowledged = await self._record(way, made)
+        if acknowledged.answer is not None:
+            return acknowledged.answer
         with self._turn:
             self._asked += 1
             self._held.update(_around.get())
@@ -323,24 +323,24 @@ class StepCalls:
             over.set_result(None)
 
     async def _effect(self, way: _Way, made: InnerCall, fn: Callable[..., Any], args: tuple[Any, ...], *, keyed: bool) -> Any:
-        stands, wanted = await self._record(way, made), _type_of(fn)
-        if stands.position >= 0:
-            record = await self._read(way, stands.position)
+        acknowledged, wanted = await self._record(way, made), _type_of(fn)
+        if acknowledged.position >= 0:
+            record = await self._read(way, acknowledged.position)
             if record.arguments != made.arguments:
                 raise CallFailed(
                     f"{made.name!r} has happened with other arguments in this run; give another effect another name",
                     call=made.name,
                     kind="EffectExists",
                 )
-            if stands.is_over:
+            if acknowledged.is_over:
                 return self._given(made, record, wanted)
-            if stands.is_busy:
+            if acknowledged.is_busy:
                 raise EffectUnclear(f"another step is running {made.name!r}; run this step after it", call=made.name, kind="EffectUnclear")
             if not keyed:
-                return await self._settled_by_people(way, made, fn, args, stands.position)
+                return await self._settled_by_people(way, made, fn, args, acknowledged.position)
         began, named = time.perf_counter(), dict[str, Any]()
         if made.kind == "run":
-            named["stands"] = stands
+            named["acknowledged"] = acknowledged
         elif keyed:
             named["idempotency_key"] = idempotency_key(self._ctx.keys_of or self._ctx.run_id, f"effect {made.name}", 0)
         try:
@@ -348,7 +348,7 @@ class StepCalls:
         except Exception as error:
             failure, away = _failure(made.name, error), outage_of(error)
             has_not_happened = away is not None and away.is_harmless
-            used = self._used.get(made.name, stands.used)
+            used = self._used.get(made.name, acknowledged.used)
             await self._record(way, _ended(made, began, error=failure, stage="void" if keyed or has_not_happened else "ended", used=used))
             raise failure from error
         await self._record(way, _ended(made, began, data=data))
@@ -411,14 +411,14 @@ class StepCalls:
             await way.stop()
         return record
 
-    async def _record(self, way: _Way, *made: InnerCall) -> CallStands:
+    async def _record(self, way: _Way, *made: InnerCall) -> CallAcknowledged:
         """Returns when these calls are in the log."""
         if self._recorder is None:
-            return CallStands(0)
-        stands = await way.host(self._recorder.record(made, self._bill()))
-        if stands is None:
+            return CallAcknowledged(0)
+        acknowledged = await way.host(self._recorder.record(made, self._bill()))
+        if acknowledged is None:
             await way.stop()
-        return stands
+        return acknowledged
 
     # --- on which thread, and which event loop -------------------------------------------------------------------------------
 

@@ -1,6 +1,6 @@
 """Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read.
 
-On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`coordinator.py`).
+On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`LocalRuns`).
 """
 
 from __future__ import annotations

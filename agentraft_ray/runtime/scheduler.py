@@ -26,7 +26,7 @@ from agentraft_ray.protocol.messages import (
     AnyCommand,
     AnyEvent,
     Call,
-    CallStands,
+    CallAcknowledged,
     CancelAttempt,
     PermitDenied,
     PermitGranted,
@@ -114,7 +114,7 @@ class ActiveRun:
         self.needs_verifier: bytes | None = None  # an output about which rules had no instant verdict
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
-        self.recording: dict[int, asyncio.Future[CallStands | None]] | None = None
+        self.recording: dict[int, asyncio.Future[CallAcknowledged | None]] | None = None
         self.seen: set[str] | None = None
         self.announced_waits: tuple[Wait, ...] | None = None
         self.wake_at: float | None = None
@@ -153,7 +153,7 @@ class ActiveRun:
             self.trace.appended(ready.decided)
         return ready.commands, commits
 
-    def call_stands(self, answer: CallStands) -> None:
+    def call_acknowledged(self, answer: CallAcknowledged) -> None:
         """An inner call of a step is in the log: its caller continues."""
         done = None if self.recording is None else self.recording.pop(answer.number, None)
         if done is not None and not done.done():
@@ -392,7 +392,7 @@ class Scheduler(Generic[R]):
                     self._broke(run, error)
                 self._due[run] = None
 
-    def record(self, run: R, event: StepCalled, done: asyncio.Future[CallStands | None]) -> None:
+    def record(self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
         """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
         else."""
         if run.is_gone or not run.machine.waits_for(event.call):
@@ -576,8 +576,8 @@ class Scheduler(Generic[R]):
                 breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
                 self.on_event(run, command)  # type: ignore[arg-type]
-            elif kind is CallStands:
-                run.call_stands(command)  # type: ignore[arg-type]
+            elif kind is CallAcknowledged:
+                run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, self.clock())  # type: ignore[arg-type]
 

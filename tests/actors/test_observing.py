@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from collections.abc import Iterator
-from types import ModuleType
 
 import pytest
 
@@ -86,9 +84,7 @@ def test_json_logs_name_the_actor() -> None:
 
 
 async def test_an_actor_begins_on_its_work_loop_and_reports_with_its_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
-    fake = ModuleType("agentraft_ray.actors.control")
-    fake.RayMeter = lambda deployment: Meter()  # type: ignore[attr-defined]
-    monkeypatch.setitem(sys.modules, "agentraft_ray.actors.control", fake)
+    monkeypatch.setattr("agentraft_ray.actors.control.RayMeter", lambda deployment: Meter())
     monkeypatch.setattr("agentraft_ray.actors.control._HEARTBEAT_S", 0.002)
 
     class Actor(ControlledActor):

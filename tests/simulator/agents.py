@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from agentraft_ray.identity import digest
-from agentraft_ray.protocol.messages import CallStands, InnerCall, RunStep, StepAsked, StepCalled
+from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, RunStep, StepAsked, StepCalled
 from agentraft_ray.protocol.records import CallRecorded, Question, RunAdmitted, decode_record
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.runtime import forking
@@ -71,7 +71,7 @@ class Agents:
         ]
         return [Act(kind, name.encode(), keyed) for name, (kind, keyed) in zip(names, drawn, strict=True)]
 
-    def stands(self, command: CallStands) -> None:
+    def acknowledged(self, command: CallAcknowledged) -> None:
         """The owner of a run says that a call is in its log."""
         if command.number in self.waiting:
             agent, act = self.waiting.pop(command.number)
@@ -126,27 +126,27 @@ class Agent:
         else:
             self._tell(act, "began")
 
-    def answered(self, act: Act, stands: CallStands) -> None:
+    def answered(self, act: Act, acknowledged: CallAcknowledged) -> None:
         """The call is in the log."""
         services = self.world.services
         if not services.is_wanted(self.run, self.command.call):
             return  # it was cancelled meanwhile
-        if act.kind == "effect" and not stands.is_over and not act.is_over:
-            if act.keyed or stands.position < 0:
+        if act.kind == "effect" and not acknowledged.is_over and not act.is_over:
+            if act.keyed or acknowledged.position < 0:
                 self._happen(act)
             else:  # people find out that it happened
                 self._end(act)
-        elif act.kind == "run" and not stands.is_over and not act.is_over:
+        elif act.kind == "run" and not acknowledged.is_over and not act.is_over:
             self.world.begin(act.id.decode())
             self._wait_for(act)
-        elif act.kind == "question" and stands.answer is None:
+        elif act.kind == "question" and acknowledged.answer is None:
             self.new.is_away = self.new.has_asked = True  # it is no attempt of its own
             services.post(self.host, self.run, StepAsked(self.command.call, Cost(self.new.tokens)))
         else:
             log = self.world.checkers.logs[self.run]
-            if act.kind == "question" and not log.rewinds and log.answers.get(act.id) != stands.answer:
+            if act.kind == "question" and not log.rewinds and log.answers.get(act.id) != acknowledged.answer:
                 raise Violation(
-                    "the first answer counts", f"{self.run}: {act.id!r} was answered {log.answers.get(act.id)}, not {stands.answer}"
+                    "the first answer counts", f"{self.run}: {act.id!r} was answered {log.answers.get(act.id)}, not {acknowledged.answer}"
                 )
             is_closed = self.new.attempt in log.closed.get(self.command.step, ())  # and its worker has not heard of that yet
             is_current = log.owner == self.command.call.token and not log.rewinds and not is_closed

@@ -9,7 +9,7 @@ from agentraft_ray.protocol.messages import (
     AcquirePermit,
     Announce,
     AnyCommand,
-    CallStands,
+    CallAcknowledged,
     CancelAttempt,
     PermitDenied,
     PermitGranted,
@@ -62,8 +62,8 @@ class CommandIO:
                     services.run_step(self.host, owned, command, inputs)
             case Verify():
                 self._ask_verifier(owned, command)
-            case CallStands():
-                self.world.agents.stands(command)
+            case CallAcknowledged():
+                self.world.agents.acknowledged(command)
             case CancelAttempt():
                 services.cancel(owned.run, command.call)
             case AcquirePermit():

@@ -23,7 +23,7 @@ from agentraft_ray.protocol.attempt import Attempt, Phase, Speculation
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
     Call,
-    CallStands,
+    CallAcknowledged,
     CommandReceived,
     PermitDenied,
     Ready,
@@ -555,7 +555,8 @@ def begins_effects_anew(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         called(run, attempt, event)
         run._commands = [
-            msgspec.structs.replace(one, position=-1) if isinstance(one, CallStands) and not one.is_over else one for one in run._commands
+            msgspec.structs.replace(one, position=-1) if isinstance(one, CallAcknowledged) and not one.is_over else one
+            for one in run._commands
         ]
 
     return answer
