@@ -17,7 +17,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents test-agents-ray sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents test-agents-ray sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -36,9 +36,14 @@ run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTO
 # tests/conftest.py orders the work. Three processes keep two cores busy; with more, tests of live processes miss their deadlines.
 # Plugins by name: pytest would compile anew every package that has one, to rewrite its assertions. It warns that xdist's
 # processes have imported xdist before it could.
-test: $(READY) ## run every test, the simulator's smoke run included, in JOBS=3 processes (ARGS="-k name ...")
-	@$(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p rerunfailures -p xdist.plugin \
-		-W ignore::pytest.PytestAssertRewriteWarning -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
+PYTEST := $(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p rerunfailures -p xdist.plugin \
+	-W ignore::pytest.PytestAssertRewriteWarning
+
+test: $(READY) ## run the tests, the simulator's smoke run included, in JOBS=3 processes (ARGS="-k name ...")
+	@$(PYTEST) -m "not drill" -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
+
+drills: $(READY) ## run the few tests that start whole clusters of their own: several hosts, the commands, the example (2 minutes)
+	@$(PYTEST) -m drill -n 2 --dist loadfile $$(grep -rl --include='test_*.py' 'mark.drill' tests) $(ARGS)
 
 quick: $(READY) ## run the unit tests alone
 	@$(BIN)/python -m pytest tests/unit -q $(ARGS)

@@ -194,6 +194,7 @@ def test_a_second_run_shows_the_first_and_fresh_makes_another(documents: Path, t
 @pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize(("how", "code", "where"), [(signal.SIGKILL, -signal.SIGKILL, []), (signal.SIGINT, 130, ["--in-process"])])
+@pytest.mark.drill
 def test_stopped_in_the_middle_it_resumes_where_it_was(tmp_path: Path, how: signal.Signals, code: int, where: list[str]) -> None:
     folder = tmp_path / "documents"
     folder.mkdir()

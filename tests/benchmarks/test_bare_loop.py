@@ -86,6 +86,7 @@ def test_cpu_is_booked_by_role_and_a_process_that_ended_costs_nothing() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.drill
 def test_a_cluster_is_measured_beside_the_loop(tmp_path: Path) -> None:
     figures = tmp_path / "figures.json"
     words = ["throughput", "--quick", "--runs-at-a-time", "8", "--directory", str(tmp_path / "data"), "--json", str(figures)]

@@ -66,6 +66,7 @@ def served(place: Path, run_id: str) -> None:
             server.communicate(timeout=WAIT_S)
 
 
+@pytest.mark.drill
 def test_a_cluster_is_kept_up_found_used_and_ended_by_commands(place: Path) -> None:
     (place / "tiny.py").write_text("from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: ctx.task.goal)])\n")
     assert call(place, "cluster", "up", "--detach", "--workers", "1")["is_ready"]

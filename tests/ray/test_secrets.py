@@ -53,6 +53,7 @@ def found_in(places: Iterable[Path]) -> list[tuple[str, str]]:
     return found
 
 
+@pytest.mark.drill
 def test_secrets_are_in_no_file_of_a_server_or_of_ray_and_in_no_command_line(tmp_path: Path, short_directory: Path) -> None:
     """Ray keeps its own state on a server, as it does on Kubernetes; actors are lost and come back meanwhile. An isolated step finds no
     secret in its process either. This Ray is a stock one, with all its helpers: none of them outlives the cluster."""
