@@ -42,7 +42,7 @@ PYTEST := $(BIN)/python -m pytest --disable-plugin-autoload -p asyncio -p hypoth
 test: $(READY) ## run the tests, the simulator's smoke run included, in JOBS=3 processes (ARGS="-k name ...")
 	@$(PYTEST) -m "not drill" -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(ARGS)
 
-drills: $(READY) ## run the few tests that start whole clusters of their own: several hosts, the commands, the example (2 minutes)
+drills: $(READY) ## run the few tests that start whole clusters of their own: several hosts, the commands, the example (3 minutes)
 	@$(PYTEST) -m drill -n 2 --dist loadfile $$(grep -rl --include='test_*.py' 'mark.drill' tests) $(ARGS)
 
 quick: $(READY) ## run the unit tests alone
