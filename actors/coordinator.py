@@ -418,7 +418,7 @@ class CoordinatorActor(ControlledActor):
                 peer, policy, self.owner.id, self.scheduler.permitted, timings=self.timings.breakers
             )
             breakers.start()
-        hosted.use_breakers(breakers)
+        hosted.breakers = breakers
 
     # --- time ------------------------------------------------------------------------------------------------------------------
 

@@ -160,7 +160,7 @@ Reply = Answered | DefinitionMissing | Returning | Scored
 
 
 class Loaded(_Message, frozen=True):
-    """What became of loading a definition: the identity of its pipeline pipeline here, or an error class of ours and its text."""
+    """What became of loading a definition: the identity of its pipeline here, or an error class of ours and its text."""
 
     identity: bytes
     error: str = ""

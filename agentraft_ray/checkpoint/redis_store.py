@@ -1,4 +1,4 @@
-"""`RedisCheckpointStore` under its module name in the first SDK. The store itself is in `redis.py`."""
+"""`RedisCheckpointStore` under a second module name. The store itself is in `redis.py`."""
 
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 

@@ -17,7 +17,6 @@ from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Retry
 from agentraft_ray.pipeline import Criticality, Pipeline, Step
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
-from agentraft_ray.protocol.run import PermitNow
 from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import checked_verdict
 from agentraft_ray.taxonomy import VerificationResult
@@ -281,10 +280,9 @@ class Breakers(Protocol):
 
 
 class HostedPipeline:
-    """What all runs of one pipeline share in one process. The host calls `use_breakers` before the first run starts."""
+    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts."""
 
     breakers: Breakers
-    permit_now: PermitNow
 
     def __init__(self, compiled: CompiledPipeline) -> None:
         self.compiled = compiled
@@ -301,10 +299,6 @@ class HostedPipeline:
             None if callable(step.needs_approval) else verifier for step, verifier in zip(compiled.block, compiled.verifiers, strict=True)
         ]
         self.last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
-
-    def use_breakers(self, breakers: Breakers) -> None:
-        """Its runs ask these breakers."""
-        self.breakers, self.permit_now = breakers, breakers.permit_now  # bound once, not for each run
 
     def checked(self, result: object) -> VerificationResult:
         """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""

@@ -389,7 +389,7 @@ class Environment:
     def hosted(self) -> HostedPipeline:
         """The pipeline as this process hosts it."""
         hosted = HostedPipeline(self.compiled)
-        hosted.use_breakers(self.breakers)
+        hosted.breakers = self.breakers
         return hosted
 
     @property

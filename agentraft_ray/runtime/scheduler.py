@@ -107,7 +107,7 @@ class ActiveRun:
         self.state = state
         self.task = task_copy(state.task)  # for rules of this process alone
         encrypt = cipher.encrypt if cipher.encrypts else None
-        self.machine = RunMachine(state, encrypt=encrypt, listening=listening, permit_now=hosted.permit_now)
+        self.machine = RunMachine(state, encrypt=encrypt, listening=listening, permit_now=hosted.breakers.permit_now)
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
         self.commits: Commits | None = None  # for hosts that make its result

@@ -67,7 +67,7 @@ class Hosted(HostedPipeline):
         super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
         self.groups = ("",) * len(pipeline)
         self.seconds = [1.0] * len(pipeline)
-        self.use_breakers(Breakers())
+        self.breakers = Breakers()
 
 
 def run(hosted: Hosted, run_id: str) -> LiveRun:
@@ -246,7 +246,7 @@ def say(ctx: object) -> str:
 def with_closed_breakers(*steps: Step, budget: Budget | None = None) -> tuple[Scheduler[LiveRun], LiveRun, Requests]:
     """A run that is not adopted yet, whose breakers give permits at once. Replies are fed in batches, as on a cluster."""
     hosted, workers = Hosted(steps=steps, budget=budget), Requests()
-    hosted.use_breakers(LocalBreakers(hosted.compiled.policy, None))
+    hosted.breakers = LocalBreakers(hosted.compiled.policy, None)
     scheduler = scheduler_of(workers)
     scheduler.executor.on_answer = scheduler.feed
     return scheduler, run(hosted, "run"), workers
