@@ -69,8 +69,8 @@ class RemoteExecutor:
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
         task, parents = _inputs(run, command.step)
         request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, task, parents, trace)
-        place = command.step % hosted.plan.width
-        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.seconds[place] < _QUICK_S)
+        place = command.step % hosted.width
+        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -98,8 +98,9 @@ class RemoteExecutor:
                 run.calls.pop(command.call.number, None)
                 event = reply.event if type(reply) is Answered else WorkerLost(command.call)
                 if type(event) is StepReturned:
-                    seconds, place = run.hosted.seconds, command.step % run.hosted.plan.width
-                    seconds[place] = max(event.cost.seconds, seconds[place] / 2)
+                    known = run.hosted.block[command.step % run.hosted.width]
+                    latest, half = event.cost.seconds, known.seconds * 0.5
+                    known.seconds = latest if latest > half else half  # noqa: FURB136 - `max` takes five times as long
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:
@@ -141,7 +142,7 @@ class RemoteExecutor:
 
     def _pool(self, run: LiveRun, command: RunStep | Verify) -> Requests:
         hosted = run.hosted
-        return self._pool_of(hosted.groups[command.step % hosted.plan.width]) if isinstance(command, RunStep) else self._judges
+        return self._pool_of(hosted.groups[command.step % hosted.width]) if isinstance(command, RunStep) else self._judges
 
 
 def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...]]:
@@ -166,7 +167,6 @@ class LoadedPipeline(HostedPipeline):
         self.groups = tuple(
             group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate) for step in self.compiled.pipeline.block
         )
-        self.seconds = [1.0] * len(self.groups)  # how long each step takes: its latest time, or half of the estimate before if that is more
 
 
 class LiveRun(ActiveRun):

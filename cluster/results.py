@@ -185,6 +185,7 @@ class Results:
 
     def _take(self, subscriber: Subscriber, ended: asyncio.Future[Outcome]) -> None:
         aside = self._aside.pop(subscriber, None)
+        subscriber.subscription.on_waiting = None  # it refers to the subscriber, which only a full collection would free
         try:
             is_lost = aside is not None and isinstance(ended.exception(), StoreError)  # it waits as well as before
             result = subscriber.result_from(aside if aside is not None and is_lost else ended.result())

@@ -16,6 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import Enum
+from operator import attrgetter
 from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -396,9 +397,12 @@ def _value(answer: T | BaseException) -> T | StoreError:
     return answer
 
 
+_run_id = attrgetter("run_id")
+
+
 def check_entries(entries: Sequence[AppendEntry]) -> None:
     """Raises InvalidConfig if an owner would have several appends to one run in flight; shared by the stores."""
-    if len({(entry.run_id, entry.token) for entry in entries}) < len(entries):
+    if len(set(map(_run_id, entries))) < len(entries) and len({(entry.run_id, entry.token) for entry in entries}) < len(entries):
         raise InvalidConfig("a call holds several appends of one owner to one run; send each when the one before it is answered")
 
 

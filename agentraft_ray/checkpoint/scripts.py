@@ -135,7 +135,7 @@ return 1
 _TRANSITION = """
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
 local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
-local NO_OWNER = '0:'
+local NO_OWNER, NOTHING = '0:', {}
 local items, cursor = ARGV[5], 1
 local unpack_fields, byte, format, call, try = struct.unpack, string.byte, string.format, redis.call, redis.pcall
 
@@ -145,12 +145,15 @@ local function take()
   return field
 end
 
+local function take_many(count)
+  local list = {}
+  for i = 1, count do list[i] = take() end
+  return list
+end
+
 local function take_list()
   local count = take()
-  if count == '1' then return {take()} end
-  local list = {}
-  for i = 1, tonumber(count) do list[i] = take() end
-  return list
+  return count == '0' and NOTHING or take_many(tonumber(count))
 end
 
 local function failed(problem, key)
@@ -224,7 +227,7 @@ local function put_blobs(key, blobs)
   return size
 end
 
-local function run_id(at) return string.match(KEYS[at], '{(.*)}') end
+local function run_id(at) return string.match(KEYS[at], '{([^}]*)') end
 
 -- The index is a list of hints that readers correct: no append fails because of it.
 local function relist(at, from, to)
@@ -236,7 +239,9 @@ end
 local function finish(at, outcome, head, token, append_id, has_more)
   local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token, append_id})
   call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
-  for _, k in ipairs(has_more and {0, 1, 3, 4, 5} or {0, 1}) do call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
+  for k = 0, has_more and 5 or 1 do
+    if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
+  end
   relist(at, OPEN, FINISHED)
 end
 
@@ -270,43 +275,51 @@ local function take_keys(count)
   return next_key - count
 end
 
+-- Of an append that does not simply go on with an open log: its answer, or nil if it may be written all the same.
+local function refusal(at, m, wide, leased, token, expected, position, append_id, head)
+  if m.err then return failed(m.err, KEYS[at]) end
+  local owner = m[1]
+  if not owner then return append_without_log(at, token, expected, append_id) end
+  if owner == token and call('HGET', KEYS[at], 'last') == append_id then return 1 end
+  local index, problem = length(KEYS[at + 1])
+  if owner ~= expected then return {'fenced', owner, index, m[3]} end
+  if m[2] == 'finished' and wide ~= 2 then return {'finished', owner, index, m[3]} end
+  if leased == 1 and m[2] == 'open' then return {'leased', owner, index, m[3]} end
+  if problem then return problem end
+  if index ~= position or m[3] ~= head then return {'moved', owner, index, m[3]} end
+end
+
 local function append()
   local wide, status, leased, token, expected, position, append_id, head, new_head, count, outcome, blobs, needs, taken
   wide, status, leased, token, expected, position, append_id, head, new_head, count, cursor =
     unpack_fields('>BBBI4c0I4c0I4I4c0I4c0I4c0I4', items, cursor)
-  local at, records = take_keys(wide > 0 and 6 or 3), {}
-  for i = 1, count do records[i] = take() end
+  local at, records = take_keys(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
   if wide > 0 then outcome, blobs, needs, taken = take(), take_list(), take_list(), take_list() end
+  local meta, log = KEYS[at], KEYS[at + 1]
   status = STATUS[status]
 
-  local m = try('HMGET', KEYS[at], 'token', 'last', 'status', 'head', 'size')
-  if m.err then return failed(m.err, KEYS[at]) end
-  local owner = m[1]
-  if not owner then return append_without_log(at, token, expected, append_id) end
-  if owner == token and m[2] == append_id then return 1 end
-  local index, problem = length(KEYS[at + 1])
-  if owner ~= expected then return {'fenced', owner, index, m[4]} end
-  if m[3] == 'finished' and wide ~= 2 then return {'finished', owner, index, m[4]} end
-  if leased == 1 and m[3] == 'open' then return {'leased', owner, index, m[4]} end
-  if problem then return problem end
-  if index ~= position or m[4] ~= head then return {'moved', owner, index, m[4]} end
-  local size, has_more = m[5], false
+  local m = try('HMGET', meta, 'token', 'status', 'head', 'size')
+  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or try('LLEN', log) ~= position then
+    local answer = refusal(at, m, wide, leased, token, expected, position, append_id, head)
+    if answer then return answer end
+  end
+  local size, has_more = m[4], false
   if wide > 0 then
     has_more = #blobs > 0 or has_side_keys(at)
-    problem = has_more and foreign_among(at)
+    local problem = has_more and foreign_among(at)
     if problem then return problem end
-    if blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', owner, index, m[4]} end
+    if #needs > 0 and blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', expected, position, head} end
     size = size + put_blobs(KEYS[at + 3], blobs)
-    if m[3] == 'finished' then reopen(at) end
-    for _, id in ipairs(taken) do call('HDEL', KEYS[at + 4], id) end
+    if m[2] == 'finished' then reopen(at) end
+    for i = 1, #taken do call('HDEL', KEYS[at + 4], taken[i]) end
   end
-  size = format('%d', size + push_all(KEYS[at + 1], records))
-  if owner == token and m[3] == status and wide == 0 then
-    call('HSET', KEYS[at], 'last', append_id, 'head', new_head, 'size', size)
+  size = format('%d', size + push_all(log, records))
+  if expected == token and m[2] == status and wide == 0 then
+    call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size)
     return 1
   end
   if status ~= 'finished' then outcome = '' end
-  call('HSET', KEYS[at], 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
+  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
   if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
@@ -324,9 +337,8 @@ local function admit()
     if problem then return problem end
   end
   if HAS_INDEX then
-    local problem = foreign(OPEN, 'zset')
-    if problem then return problem end
-    call('ZADD', OPEN, next_score(), run_id(at))
+    local added = try('ZADD', OPEN, next_score(), run_id(at))
+    if type(added) == 'table' then return failed(added.err, OPEN) end
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
   call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,

@@ -11,6 +11,8 @@ While an append is in flight, keep feeding and take nothing.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from agentraft_ray.protocol import transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
@@ -108,12 +110,14 @@ class RunMachine(Run):
             return ready
         return self._take_next() if self._records or self._commands else None
 
-    def take_commands(self) -> list[AnyCommand] | None:
+    def take_commands(self) -> Sequence[AnyCommand] | None:
         """The commands of the next `Ready`, at less cost, if that has no records; else None."""
         if self._records or self._full:
             return None
-        commands, self._commands = self._commands, []
-        return commands
+        commands = self._commands
+        if commands:
+            self._commands = []
+        return commands or ()
 
     def _take_next(self) -> Ready:
         state = self.state
@@ -123,14 +127,14 @@ class RunMachine(Run):
             self._index,
             self._head,
             tuple(self._records),
-            tuple(self._decided),
+            self._decided,
             state.head,
             self._blobs,
             self._needs,
             self._taken,
             "finished" if finished is not None else "open" if state.parked is None else "parked",
             "" if finished is None else finished.outcome,
-            tuple(self._commands),
+            self._commands,
         )
         self._index, self._head = state.index, state.head
         self._records, self._decided, self._commands = [], [], []
@@ -186,7 +190,7 @@ class RunMachine(Run):
         state, attempts = self.state, self.attempts
         if not self._is_started or len(attempts) == len(state.ready):
             return
-        for step in sorted(state.ready):
+        for step in sorted(state.ready) if len(state.ready) > 1 else tuple(state.ready):
             while step in state.ready and step not in attempts and state.finished is None:  # an attempt may be over at once
                 transitions.open_attempt(self, step)
 

@@ -6,6 +6,8 @@ that was closed, or one delivered twice, matches nothing that is open.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from agentraft_ray.identity import OwnerToken
@@ -359,11 +361,11 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     index: int
     head: bytes
     records: tuple[bytes, ...]
-    decided: tuple[Record, ...]
+    decided: Sequence[Record]
     new_head: bytes
     blobs: tuple[tuple[bytes, bytes], ...]
     needs: tuple[bytes, ...]
     taken: tuple[str, ...]
     status: str
     outcome: str
-    commands: tuple[AnyCommand, ...]
+    commands: Sequence[AnyCommand]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from functools import cached_property, lru_cache
+from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -119,7 +119,11 @@ class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
 
 
 class Plan:
-    """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline share one plan."""
+    """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline share one plan.
+
+    `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the steps; never over code, nor over how a run
+    waits. `roots` = the steps without parents.
+    """
 
     def __init__(self, spec: PlanSpec) -> None:
         if spec.repeats > 1 and any(step.parents != ((k - 1,) if k else ()) for k, step in enumerate(spec.block)):
@@ -129,17 +133,15 @@ class Plan:
         self.width = len(spec.block)
         self.size = self.width * spec.repeats
         self.is_chain = all(step.parents == ((k - 1,) if k else ()) for k, step in enumerate(spec.block))
+        self.fingerprint = fingerprint_of(spec)
+        self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
         self._block = spec.block
+        self._index = {step.name: k for k, step in enumerate(spec.block)}
         self._children = _invert(spec.block)
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
         self._goals = tuple(digest(step.goal.encode()) for step in spec.block)
         self._judged_by = self._judged_by_verifier(spec.policies.verifier)
         self._judged_before: dict[str, tuple[bytes, ...]] = {}
-
-    @cached_property
-    def fingerprint(self) -> bytes:
-        """Digest over the names, edges, goals, schemas, versions and verifiers of the steps; never over code, nor over how a run waits."""
-        return fingerprint_of(self.spec)
 
     def within(self, budget: BudgetSpec) -> Plan:
         """The same plan under another budget. Its fingerprint is the same."""
@@ -149,7 +151,7 @@ class Plan:
         return self._block[index % self.width]
 
     def name(self, index: int) -> str:
-        name = self.spec.block[index % self.width].name
+        name = self._block[index % self.width].name
         return name if self.spec.repeats == 1 else f"{name}[{index // self.width}]"
 
     def index_of(self, name: str) -> int | None:
@@ -230,10 +232,6 @@ class Plan:
             if ancestor in level:
                 return depth
         return None
-
-    @cached_property
-    def _index(self) -> dict[str, int]:
-        return {step.name: k for k, step in enumerate(self.spec.block)}
 
     def _index_of_repeat(self, name: str) -> int | None:
         base, bracket, number = name.rpartition("[")

@@ -60,7 +60,8 @@ class Run:
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
-        self.permit_now = permit_now
+        is_plain = self.policies.breaker and self.policies.budget is None and not self.policies.speculate_max
+        self.permit_now = permit_now if is_plain else None  # see `transitions._begin_first`
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE

@@ -9,6 +9,7 @@ Per step it keeps 41 bytes (status, position, output digest) and more only for s
 
 from __future__ import annotations
 
+import struct
 from array import array
 from collections.abc import Callable, Iterable, Set
 from typing import Any, NamedTuple, TypeVar
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import DIGEST_FRAME, GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.plan import Plan, fingerprint_of, first_fingerprint_of, plan_of
+from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, first_fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -132,6 +133,7 @@ class StepHistory:
 T = TypeVar("T")
 
 _COMMITTED = 1
+_DIGEST = struct.Struct("32s")  # slices of a bytearray take several times as long
 REOPENED = (Wait("drained"),)
 """What a run waits for that is to be tried again: a new owner."""
 _Origin = tuple[tuple[int, ...], bytes, bytes, bytes]
@@ -171,7 +173,7 @@ class RunState:
         "_made_from",
         "_positions",
         "_status",
-        "_task_frame",
+        "_task_digest",
         "accusations",
         "admitted_at",
         "answers",
@@ -271,7 +273,8 @@ class RunState:
 
     def output_digest(self, step: int) -> bytes:
         """Digest of the step's committed output; only for committed steps."""
-        return bytes(self._digests[32 * step : 32 * step + 32])
+        found: bytes = _DIGEST.unpack_from(self._digests, 32 * step)[0]
+        return found
 
     def history(self, step: int) -> StepHistory:
         """The step's history; read-only, a shared empty one where nothing happened yet."""
@@ -283,12 +286,14 @@ class RunState:
         known = self._made_from.get(step)
         if known is None:
             plan = self.plan
-            positions = []
-            framed: list[bytes | bytearray] = [self._task_frame]  # digest_of_parts(task, *outputs of the parents), in less time
-            for parent in plan.parents(step):
-                positions.append(self._positions[parent])
-                framed.append(self._digests[32 * parent : 32 * parent + 32])
-            known = tuple(positions), digest(DIGEST_FRAME.join(framed)), plan.goal(step), plan.judged_by(step)
+            parents = plan.parents(step)
+            if len(parents) == 1:  # most steps have one; the same digest as below, in less time
+                positions: tuple[int, ...] = (self._positions[parents[0]],)
+                inputs = digest(DIGEST_FRAME + self._task_digest + DIGEST_FRAME + self.output_digest(parents[0]))
+            else:
+                positions = tuple(map(self.position, parents))
+                inputs = digest_of_parts(self._task_digest, *map(self.output_digest, parents))
+            known = positions, inputs, plan.goal(step), plan.judged_by(step)
             if step in self.ready:
                 self._made_from[step] = known
         return known
@@ -374,7 +379,7 @@ class RunState:
             self._refuse("the fingerprint is not that of the plan")
         self.plan = plan_of(record.plan)
         self.task = record.task
-        self._task_frame = DIGEST_FRAME + digest_of_parts(record.task.goal.encode(), record.task.inputs)
+        self._task_digest = digest_of_parts(record.task.goal.encode(), record.task.inputs)
         self.admitted_at = record.at
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers
@@ -384,8 +389,7 @@ class RunState:
         self._status = bytearray(size)
         self._positions = array("Q", bytes(8 * size))
         self._digests = bytearray(32 * size)
-        steps = (0,) if self.plan.is_chain else range(size)
-        self.ready = {step for step in steps if not self.plan.parents(step)}
+        self.ready = set(self.plan.roots)
 
     def _claimed(self, record: OwnerClaimed) -> None:
         self.token = OwnerToken(record.epoch, record.owner)
@@ -418,36 +422,29 @@ class RunState:
         self._progress(record.at)
 
     def _committed(self, record: StepCommitted) -> None:
-        certificate = record.certificate
+        certificate, output, plan, status = record.certificate, record.output, self.plan, self._status
         step = certificate.step
-        self._check_subject(certificate, record.output.digest)
-        if record.output is not self._hashed:
-            self._check_payload(record.output, certificate.output)
-        approved = step in self.approved and self.approved[step] == (certificate.lineage, certificate.output)
-        if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
-            self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
-        spec = self.plan.step(step)
-        if (spec.needs_approval and spec.asks_a_person(certificate.approval) and not approved) or (
-            spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
-        ):
-            self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")
+        self._check_subject(certificate, output.digest)
+        if output is not self._hashed:
+            self._check_payload(output, certificate.output)
+        spec = plan.step(step)
+        if certificate.kind != "pass" or spec.needs_approval or spec.approve_before:
+            self._check_approval(certificate, spec)
         self._settle(step, certificate.attempt, record.cost)
-        self._status[step] = _COMMITTED
+        status[step] = _COMMITTED
         self._positions[step] = self.index
-        self._digests[32 * step : 32 * step + 32] = certificate.output
-        history = self.histories.get(step)
-        if history is not None:  # long texts that are no longer needed
-            history.traceback, history.evidence = "", ()
+        _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
+        if step in self.histories:  # long texts that are no longer needed
+            self.histories[step].traceback, self.histories[step].evidence = "", ()
         if self.calls:
             self.calls.pop(step, None)
         if self.questions:
             self.questions.pop(step, None)
         self.committed += 1
         self.ready.discard(step)
-        self._made_from.pop(step, None)
-        status = self._status
-        for child in self.plan.children(step):
-            if not status[child] and (self.plan.is_chain or all(map(status.__getitem__, self.plan.parents(child)))):
+        del self._made_from[step]
+        for child in plan.children(step):
+            if not status[child] and (plan.is_chain or all(map(status.__getitem__, plan.parents(child)))):
                 self.ready.add(child)
         self._progress(record.at)
 
@@ -791,7 +788,8 @@ class RunState:
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
         """The certificate is about this output of the step's present attempt, made from its parents' present commits."""
         step = certificate.step
-        self._check_number(step, certificate.lineage, certificate.attempt)
+        if step in self.histories or certificate.lineage or certificate.attempt:
+            self._check_number(step, certificate.lineage, certificate.attempt)
         if certificate.run != self.run_id and not self._is_copied() and not self._is_proposed(certificate):
             self._refuse(f"the verdict is about run {certificate.run}")
         if certificate.output != output:
@@ -801,6 +799,17 @@ class RunState:
             self._refuse("the verdict was made on other inputs than the parents' present commits")
         if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):
             self._refuse("the verdict was made for another goal or under another policy")
+
+    def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
+        """A person has approved what the verdict does not pass, and what the step needs approval for."""
+        step = certificate.step
+        approved = self.approved.get(step) == (certificate.lineage, certificate.output)
+        if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
+            self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
+        if (spec.asks_a_person(certificate.approval) and not approved) or (
+            spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
+        ):
+            self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")
 
     def _is_copied(self) -> bool:
         """Whether the next record is one of a fork's prefix, which names the run that it was made in."""

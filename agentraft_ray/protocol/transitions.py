@@ -71,21 +71,19 @@ def open_attempt(run: Run, step: int) -> None:
     state = run.state
     history = state.history(step)
     spec = run.plan.step(step)
-    attempt = Attempt(step, spec, history.lineage, history.attempt, history.hint)
+    attempt = run.attempts[step] = Attempt(step, spec, history.lineage, history.attempt, history.hint)
     if state.booked:
         attempt.cost = attempt.booked = state.booked.get(step, FREE)
-    run.attempts[step] = attempt
-    proposal = state.proposed.get(step)
     if step in state.accusations:
         recheck(run, attempt)
     elif step in state.histories and state.exhausted(step):
         _fail_exhausted(run, step)
-    elif proposal is not None:
-        resume(run, attempt, proposal)
+    elif step in state.proposed:
+        resume(run, attempt, state.proposed[step])
     elif spec.approve_before and (step, history.lineage) not in state.approved_to_run:
         attempt.phase = Phase.GATE
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
-    elif state.questions.get(step):
+    elif state.questions and state.questions.get(step):
         _await_answers(run, attempt)
     elif step not in state.histories:
         _begin_first(run, attempt)
@@ -99,10 +97,9 @@ def _begin_first(run: Run, attempt: Attempt) -> None:
     Asking delays the dispatch until the last append is stored, and some runs need that. A failure must count before its retry asks. A
     reservation must follow the refunds of other steps. A listener must not hear of a step that a cancellation overtakes.
     """
-    policies = run.policies
-    is_plain = policies.breaker and policies.budget is None and not policies.speculate_max and not run.listening
-    if is_plain and run.permit_now is not None and run.state.parked is None:
-        attempt.permit = run.permit_now(run.plan.scope(attempt.step), run.attempt_id(attempt.step, 0, 0), run.state.run_id)
+    permit_now, step = run.permit_now, attempt.step
+    if permit_now is not None and not run.listening and run.state.parked is None:
+        attempt.permit = permit_now(run.plan.scope(step), run.attempt_id(step, 0, 0), run.state.run_id)
     if attempt.permit is None:
         ask_permit(run, attempt)
     else:

@@ -279,8 +279,27 @@ class Breakers(Protocol):
     def shut(self, scope: str, for_s: float) -> None: ...
 
 
+@dataclass(slots=True)
+class HostedStep:
+    """What all runs share of one step of a pipeline's block, in one process.
+
+    `instant_verifier` is None where a user's function decides about approval, which only a verifier's process calls. `has_returned` and
+    `was_judged` say that what the step and its verifier need is really there. `seconds` = how long the step takes: its latest time, or
+    half of the estimate before if that is more.
+    """
+
+    output_type: OutputType
+    instant_verifier: Verifier | None
+    has_returned: bool = False
+    was_judged: bool = False
+    seconds: float = 1.0
+
+
 class HostedPipeline:
-    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts."""
+    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts.
+
+    Step `n` is ``block[n % width]``.
+    """
 
     breakers: Breakers
 
@@ -290,13 +309,11 @@ class HostedPipeline:
         self.fingerprint = compiled.plan.fingerprint
         self.identity = compiled.identity
         self.counter = counter_of(compiled.plan)
-        # Steps of the block that have returned in this process, and ~step where it was judged: what they need is really there.
-        self.answered: set[int] = set()
         self.steps = compiled.pipeline.steps
-        self.output_types = compiled.output_types
-        # For each step of the block; None where a user's function decides about approval, which only a verifier's process calls.
-        self.instant_verifiers = [
-            None if callable(step.needs_approval) else verifier for step, verifier in zip(compiled.block, compiled.verifiers, strict=True)
+        self.width = compiled.plan.width
+        self.block = [
+            HostedStep(output_type, None if callable(step.needs_approval) else verifier)
+            for step, output_type, verifier in zip(compiled.block, compiled.output_types, compiled.verifiers, strict=True)
         ]
         self.last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
 

@@ -352,8 +352,9 @@ class RunOutputs:
 
     def keep(self, step: int, position: int, data: bytes) -> None:
         """Remember an output that was just committed."""
-        old = self._cache.pop(step, None)
-        self._bytes += len(data) - len(old[1]) if old else len(data) + _ENTRY_BYTES
+        if step in self._cache:  # it was rolled back
+            self._bytes -= len(self._cache.pop(step)[1]) + _ENTRY_BYTES
+        self._bytes += len(data) + _ENTRY_BYTES
         self._cache[step] = (position, data)
         while self._bytes > self._bytes_max and len(self._cache) > 1:
             _, (_, dropped) = self._cache.popitem(last=False)
@@ -582,6 +583,8 @@ class AncestorOutputs(dict[str, Any]):
 
 class History(Sequence[tuple[str, Any]]):
     """(step name, output) of the committed ancestors in pipeline order, loaded on access; compares equal to such a list."""
+
+    __slots__ = ("_ancestors", "_near", "_outputs", "_step")
 
     def __init__(self, outputs: CommittedOutputs, step: int, near: Mapping[int, bytes]) -> None:
         self._outputs = outputs

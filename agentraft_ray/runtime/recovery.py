@@ -14,7 +14,7 @@ from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipL
 from agentraft_ray.protocol.records import Payload, Record, RunParked, StepCommitted, Wait
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.run_log import AcknowledgedLogs, RunLogs
+from agentraft_ray.runtime.run_log import Acknowledged, AcknowledgedLogs, RunLogs
 from agentraft_ray.runtime.scheduler import ActiveRun
 from agentraft_ray.telemetry.tracing import RunTrace
 
@@ -71,7 +71,8 @@ class Recovery:
 
     def remember(self, run: ActiveRun) -> None:
         """Note what the store has acknowledged of an unfinished run that leaves this process, so that a later loss is detected."""
-        self.known.remember(run.run_id, run.acknowledged)
+        last = run.acknowledged
+        self.known.remember(run.run_id, Acknowledged(last.token, last.index, last.head))
 
 
 def rewound_record(why: str) -> RunParked:

@@ -51,7 +51,7 @@ from agentraft_ray.runtime.commands import cancel_children, command_event
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray.runtime.judging import follow, waits_long
 from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
-from agentraft_ray.runtime.run_log import Acknowledged, RunLogs, append_entry
+from agentraft_ray.runtime.run_log import RunLogs, append_entry
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
 from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry.tracing import RunTrace
@@ -66,6 +66,7 @@ _log = logging.getLogger("agentraft_ray")
 class ActiveRun:
     """One run, from a claimed state until it finishes, waits, or has another owner.
 
+    `acknowledged` = the store's answer to its last append.
     `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
     `recording` = what waits until inner calls of its steps are in the log, by number.
     `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
@@ -118,7 +119,7 @@ class ActiveRun:
         self.seen: set[str] | None = None
         self.announced_waits: tuple[Wait, ...] | None = None
         self.wake_at: float | None = None
-        self.acknowledged = Acknowledged(state.token, state.index, state.head)
+        self.acknowledged = Answer(_APPENDED, state.token, state.index, state.head)
         self.trace = trace
         if trace is not None:
             trace.follow(state.token.epoch, state.traced_epochs[0])
@@ -127,12 +128,12 @@ class ActiveRun:
         self.is_draining = False
         self.is_gone = False
 
-    def appended(self, answer: Answer) -> tuple[tuple[Any, ...], int]:
+    def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
         """The append is stored. The commands that may now be carried out, and how many steps it committed."""
         ready = self.ready
         assert ready is not None
         self.ready = None
-        self.acknowledged = Acknowledged(answer.token, answer.index, answer.head)
+        self.acknowledged = answer
         position, counter, commits = ready.index, self.hosted.counter, 0
         for record in ready.decided:
             if counter is not None:
@@ -198,19 +199,19 @@ def _instant_verdict(
 ) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
     hosted = run.hosted
-    place = step % hosted.plan.width
-    verifier = hosted.instant_verifiers[place]
+    known = hosted.block[step % hosted.width]
+    verifier = known.instant_verifier
     if verifier is None:
         return None
     try:
         try:
-            output = hosted.output_types[place].decode(data, is_new=True)
+            output = known.output_type.decode(data, is_new=True)
         except OutputMismatch as error:
             return hosted.checked(misfit_verdict(error))
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
         history = History(run.outputs, step, near)
-        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s))
+        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s, _NO_SPENDING))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     given, checked = hosted.last_checked
@@ -245,6 +246,7 @@ R = TypeVar("R", bound=ActiveRun)
 _APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
 _NOTHING_NEAR: Mapping[int, bytes] = {}
+_NO_SPENDING = Spending()  # instant verdicts pay for nothing
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 
@@ -364,16 +366,16 @@ class Scheduler(Generic[R]):
         what they cost."""
         if run.is_gone:
             return
-        hosted = run.hosted
+        known = run.hosted.block[step % run.hosted.width]
         try:
             if type(event) is StepReturned or type(event) is SpeculationReturned:
-                hosted.answered.add(step % hosted.plan.width)
+                known.has_returned = True
                 if type(event) is StepReturned and (judged := _judged_at_once(run, step, event)) is not None:
                     self._verdicts.append((run, judged))
                     return
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
-            elif type(event) is StepRaised and event.outage is not None and step % hosted.plan.width in hosted.answered:
+            elif type(event) is StepRaised and event.outage is not None and known.has_returned:
                 event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
             run.machine.feed(event, self.clock())
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
@@ -620,10 +622,9 @@ def _counted(hosted: HostedPipeline, step: int, result: VerificationResult) -> V
     """Count a verdict. For a verifier that is unavailable, the returned one says whether it has ever worked here."""
     if hosted.counter is not None:
         hosted.counter.judged(step, result)
-    place = ~(step % hosted.plan.width)
-    if place not in hosted.answered:
-        if result.kind is not VerdictKind.FAULT:
-            hosted.answered.add(place)
+    known = hosted.block[step % hosted.width]
+    if not known.was_judged:
+        known.was_judged = result.kind is not VerdictKind.FAULT
     elif result.failure is not None:
         return replace(result, failure=msgspec.structs.replace(result.failure, has_answered=True))
     return result

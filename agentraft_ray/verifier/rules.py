@@ -28,20 +28,20 @@ _REPORTED = re.compile(
     r"\s*(?:"
     r"(?i:(?:error|failure) (?:executing|calling|running|invoking|processing|parsing|while|during|from) [^\n:]{1,80}:\s)"
     r"|ERROR:? +\d{3,5} \(\w{5}\)|(?:ORA|SQLSTATE)[-\[]\w{5}|npm ERR!|curl: \(\d+\)|make: \*\*\*"
-    r"|[\w./-]{1,60}: (?:[^\n:]{1,60}: ){0,3}(?i:command not found|no such file or directory|permission denied)\s*(?:\n|\Z)"
-    r"|[\w./-]{1,60}: (?:\d+|line \d+): [^\n:]{1,60}: not found|[a-z][\w./-]{0,60}: cannot (?:access|open|stat|find) ['\"/]"
+    r"|[\w./-]{1,60}+: (?:[^\n:]{1,60}: ){0,3}(?i:command not found|no such file or directory|permission denied)\s*(?:\n|\Z)"
+    r"|[\w./-]{1,60}+: (?:\d+|line \d+): [^\n:]{1,60}: not found|[a-z][\w./-]{0,60}+: cannot (?:access|open|stat|find) ['\"/]"
     r"|(?i:tool '[^'\n]{1,60}' failed|unknown tool: |MCP error -?\d+|failed to (?:fetch|call|load|reach|connect to) \S+: "
     r"|permission denied \()"
-    r"|[\w./-]{1,60}: (?:can't open file|Error response from daemon)|Exception in thread \S|thread '[^'\n]{0,80}' panicked at"
+    r"|[\w./-]{1,60}+: (?:can't open file|Error response from daemon)|Exception in thread \S|thread '[^'\n]{0,80}' panicked at"
     r"|Segmentation fault\b|\[object Object\]\s*\Z"
-    r"|'[^'\n]{1,60}' is not recognized as |E: [A-Z]|[\w./-]{1,20}: command not found: |<\?xml [^>]*>\s*<Error>"
-    r"|(?:\w+\.){1,4}(?:errors?|exceptions?)\.[A-Z]\w+: |node:internal/\S+:\d+\s|upstream connect error"
+    r"|'[^'\n]{1,60}' is not recognized as |E: [A-Z]|[\w./-]{1,20}+: command not found: |<\?xml [^>]*>\s*<Error>"
+    r"|(?:\w++\.){1,4}(?:errors?|exceptions?)\.[A-Z]\w+: |node:internal/\S+:\d+\s|upstream connect error"
     r"|[45]\d\d (?:Client|Server) Error: |(?:Client|Server) error '[45]\d\d |Error code: [45]\d\d - \{"
     r"|(?i:<!doctype html|<html)[^\0]{0,400}?(?i:<title>\s*(?:[45]\d\d\b|error\b|access denied|attention required|just a moment))"
     r")"
 )
 # The same of exceptions, which may also be the title of a report.
-_EXCEPTION = r"(?:[A-Za-z_]\w{0,60}\.){0,8}[A-Z]\w{0,60}(?:Error|Exception)"
+_EXCEPTION = r"(?:[A-Za-z_]\w{0,60}+\.){0,8}[A-Z]\w{0,60}(?:Error|Exception)"
 _RAISED = re.compile(
     rf"\s*(?:{_EXCEPTION}(?::\s|[ \t\r]*\n\s*at )"
     r"|(?i:(?:error|fatal(?: error)?|(?:unhandled |uncaught )?exception|internal error|panic|uncaught \(in promise\))\s*:\s))"
@@ -57,9 +57,9 @@ _LABEL = re.compile(
     r")\s*"
 )
 
-# What services and models say instead of a result, in one short paragraph.
+# What services and models say instead of a result, in one short paragraph. For text in lower case: ignoring case takes thrice as long.
 _EXCUSE = re.compile(
-    r"\s*(?i:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?i:"
+    r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?:"
     r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))|something went wrong"
     r"|the server (?:encountered|returned|had) an? (?:internal )?error"
     r"|the (?:server|service|model) is (?:currently |temporarily )?(?:unavailable|overloaded)"
@@ -70,7 +70,7 @@ _EXCUSE = re.compile(
     r"|es ist ein (?:\w+ )?fehler aufgetreten|une erreur (?:\w+ )?(?:est survenue|s'est produite)"
     r"|(?:ha ocurrido|se ha producido|ocurrió) un error|si è verificato un errore|ocorreu um erro|произошла ошибка"
     r"|发生了?错误|エラーが発生)"
-    r"|\s*(?i:(?:(?:i'm|i am|i apologi[sz]e|sorry|unfortunately|my apologies|as an ai)\b[^.\n]{0,40}?[ ,])?"
+    r"|\s*(?:(?:(?:i'm|i am|i apologi[sz]e|sorry|unfortunately|my apologies|as an ai)\b[^.\n]{0,40}?[ ,])?"
     r"i(?:'m| am)? (?:can't|cannot|can not|unable to|not able to|won't|must decline to) (?:\w+ )?"
     r"(?:(?:help|assist|comply|fulfil)\b|\w+ (?:\w+ ){0,2}"
     r"(?:that|this|these|request|files?|documents?|attachments?|content|images?|links?|page|website|information)\b)"
@@ -84,7 +84,7 @@ _EXCUSE = re.compile(
     r"|dabei kann ich)|(?:je suis )?désolée?[^.\n]{0,20} je ne peux pas"
     r"|lo siento[^.\n]{0,10} no puedo|mi dispiace[^.\n]{0,10} non posso|(?:抱歉|对不起)[，,]?(?:但)?我(?:无法|不能))"
 )
-_ANY_HEAD = re.compile("|".join(f"(?:{one.pattern})" for one in (_REPORTED, _RAISED, _LABEL, _EXCUSE)) + r"|\s*\{")
+_ANY_HEAD = re.compile(r"\s*+(?:\{|" + "|".join(one.pattern.removeprefix(r"\s*") for one in (_REPORTED, _RAISED, _LABEL)) + ")")
 
 # Leftovers of the format of a model's turns, and of unfilled templates.
 _TURN = re.compile(
@@ -127,38 +127,40 @@ _NO_VALUE_CHARS_MAX = 100
 
 def failure_in(request: VerifyInput) -> str | None:
     """What shows that the output is no result; None where nothing does, and where the goal asks for just that."""
-    output, goal = request.output, f"{request.task.goal} {request.step.goal}"
+    output = request.output
     if isinstance(output, str):
-        return _failed_head(output, goal) or _remnant(output, goal)
+        return _failed_head(output, request) or _remnant(output, request)
     if _is_error_object(output):
-        return None if _ABOUT_ERRORS.search(goal) else "an error object"
+        return None if _ABOUT_ERRORS.search(_goals(request)) else "an error object"
     for place, leaf in leaves(output):
         if isinstance(leaf, str) and not _FIELD_OF_ERRORS.search(place.rpartition(".")[2]) and not _LABEL.fullmatch(leaf):
-            found = _failed_head(leaf, goal, is_all=False)
+            found = _failed_head(leaf, request, is_all=False)
             if found:
                 return f"{found} at {place}"
     return None
 
 
-def _failed_head(text: str, goal: str, *, is_all: bool = True) -> str | None:
+def _goals(request: VerifyInput) -> str:
+    return f"{request.task.goal} {request.step.goal}"
+
+
+def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> str | None:
     """How a text begins that reports a failure instead of a result, or that it has a traceback; None for all other texts."""
     if _TRACEBACK in text and _TRACEBACK_LINE.search(text):
         return "a Python traceback"
     if is_all and len(text) <= _NO_VALUE_CHARS_MAX and text.rstrip().endswith((":", "：")):
         return "an announcement without what it announces"
-    if not _ANY_HEAD.match(text):
-        return None
-    head = _REPORTED.match(text)
-    if head is None and not _ABOUT_ERRORS.search(goal):
+    head = None
+    if _ANY_HEAD.match(text) and (head := _REPORTED.match(text)) is None and not _ABOUT_ERRORS.search(_goals(request)):
         head = _RAISED.match(text) or _LABEL.fullmatch(text)
         if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
             return "an error object"
     if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
-        head = _EXCUSE.match(text)
-    return f"an error message or an excuse ({' '.join(head.group().split())[:60]})" if head else None
+        head = _EXCUSE.match(text.lower())
+    return f"an error message or an excuse ({' '.join(text[: head.end()].split())[:60]})" if head else None
 
 
-def _remnant(text: str, goal: str) -> str | None:
+def _remnant(text: str, request: VerifyInput) -> str | None:
     """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
     found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
     if found is None and _may_have_blank(text):
@@ -173,7 +175,7 @@ def _remnant(text: str, goal: str) -> str | None:
         )
         if found and _CODE.search(text):
             return None
-    return f"text with a remnant of a template ({found.group()})" if found and not _ABOUT_TEMPLATES.search(goal) else None
+    return f"text with a remnant of a template ({found.group()})" if found and not _ABOUT_TEMPLATES.search(_goals(request)) else None
 
 
 def _may_have_blank(text: str) -> bool:
@@ -197,13 +199,13 @@ def _is_error_object(data: Any) -> bool:
         or fields.get("iserror") is True
         or "error" in (fields.get("type"), fields.get("status"))
         or (len(fields) > 1 and re.fullmatch(r"[45]\d\d", status) is not None)
-        or (isinstance(said, str) and bool(_LABEL.fullmatch(said) or _EXCUSE.match(said)))
+        or (isinstance(said, str) and bool(_LABEL.fullmatch(said) or _EXCUSE.match(said.lower())))
     )
 
 
 def is_no_value(text: str, request: VerifyInput) -> bool:
     """Whether a text is empty without code fences and marks of models, or only the word for no value."""
-    if len(text) > _NO_VALUE_CHARS_MAX or request.step.may_be_empty or (text[:1].isalnum() and text[0] not in _NO_VALUE_HEADS):
+    if len(text) > _NO_VALUE_CHARS_MAX or request.step.may_be_empty:
         return False
     left = _MARKS.sub("", text)
     says_nothing = all(unicodedata.category(char)[0] in "PZC" for char in left)  # also `""`, `[]` and three dots
@@ -265,9 +267,11 @@ class RulesVerifier(Verifier):
 
     def verify_now(self, request: VerifyInput) -> VerificationResult:
         output = request.output
-        if request.says_nothing or (isinstance(output, str) and is_no_value(output, request)):
+        is_text = isinstance(output, str)
+        says_something = is_text and output[:1].isalnum() and output[0] not in _NO_VALUE_HEADS
+        if not says_something and (request.says_nothing or (is_text and is_no_value(output, request))):
             return self._reject("the output is empty", "The output is empty. Return the result that the step asks for.")
-        found = failure_in(request) if self._forbid_errors and not isinstance(output, (bool, int, float)) else None
+        found = failure_in(request) if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float))) else None
         if found is not None:
             return self._reject(f"the output is {found}", "The output reports a failure instead of a result.")
         return (self._judge_content(output) if self._has_limits else None) or self._pass

@@ -66,7 +66,6 @@ class Hosted(HostedPipeline):
         pipeline = Pipeline(list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
         super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
         self.groups = ("",) * len(pipeline)
-        self.seconds = [1.0] * len(pipeline)
         self.breakers = Breakers()
 
 
