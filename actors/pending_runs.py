@@ -43,7 +43,7 @@ from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.recovery import Recovery, refuse_unreadable, rewound_record
 from agentraft_ray.runtime.run_log import AcknowledgedLogs, PendingAdmission, RunLogs, conflict, is_same
 from agentraft_ray.runtime.scheduler import Scheduler
-from agentraft_ray.telemetry.tracing import RunTrace, traced
+from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
 
 __all__ = ["ATTACHED", "OUTAGES", "Admissions", "PendingRun", "PendingRuns", "shut_down_error"]
 
@@ -480,9 +480,9 @@ class Admissions:
 
     async def _admit(self, client: str, tasks: Sequence[tuple[int, RunSubmission, LoadedPipeline]]) -> dict[int, SubmissionAccepted]:
         """Admit each task in the store: it is new, it already exists under its id, or another task has that id."""
-        pending_runs = self._pending_runs
+        pending_runs, spans = self._pending_runs, tracing()
         made = [
-            PendingAdmission(self._logs, one.run_id, one.task, _plan(one, hosted), pending_runs.owner, one.trace)  # type: ignore[arg-type]
+            PendingAdmission(self._logs, one.run_id, one.task, _plan(one, hosted), pending_runs.owner, one.trace, spans)  # type: ignore[arg-type]
             for _, one, hosted in tasks
         ]
         lapses = self._owner.lapses

@@ -147,11 +147,11 @@ class RemoteExecutor:
 
 def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...]]:
     """The task and the outputs of a step's parents, as far as they travel with a request."""
-    task, parents = run.state.task, []
+    parents = []
     for parent in run.hosted.plan.parents(step):
         data = run.outputs.kept(parent)
         parents.append((parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None))
-    return task if len(task.inputs) <= _TASK_BYTES_MAX else None, tuple(parents)
+    return run.short_task, tuple(parents)
 
 
 # --- the pipelines that a coordinator hosts ---------------------------------------------------------------------------------------
@@ -172,7 +172,7 @@ class LoadedPipeline(HostedPipeline):
 class LiveRun(ActiveRun):
     """A run with its clients: they are notified when it ends or waits (True: of its events too). `listeners` now get events."""
 
-    __slots__ = ("clients", "listeners")
+    __slots__ = ("clients", "listeners", "short_task")
     hosted: LoadedPipeline
 
     def __init__(
@@ -185,6 +185,7 @@ class LiveRun(ActiveRun):
         trace: RunTrace | None = None,
     ) -> None:
         self.clients = clients
+        self.short_task = state.task if len(state.task.inputs) <= _TASK_BYTES_MAX else None  # travels with its requests
         self.listeners = [client for client, listens in clients.items() if listens]
         super().__init__(hosted, state, store, cipher, trace, listening=bool(self.listeners))
 

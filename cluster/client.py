@@ -419,7 +419,7 @@ class Subscriber:
         """The public result of an outcome; its steps are read from the log on first access."""
         elapsed_ms = (time.perf_counter() - self._started) * 1000.0
         # The pipeline may have changed since.
-        declared = next((one for one in self._compiled.output_types if one.step == outcome.last_step), None)
+        declared = next((one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step), None)
         return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)
 
     def _outcome(self) -> Outcome:

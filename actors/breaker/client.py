@@ -424,10 +424,7 @@ class ClusterBreakers:
         self.local = CoordinatorBreakers(policy, client, self._wake, timings)
         self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.local.acquire
         self.permit_now = self.local.permit_now
-
-    def settle(self, permit: object, outcome: str) -> None:
-        """Count how an attempt ended: "success", "failure" or "released"."""
-        self.local.settle(permit, outcome, self._clock())
+        self.settle = self.local.settle
 
     def shut(self, scope: str, for_s: float) -> None:
         """Nothing of this scope shall be done for so long, here and in the whole cluster."""
@@ -579,7 +576,7 @@ class ClusterGuard:
     def leave(self, leave: object, outcome: Outcome) -> None:
         """See `Guard`."""
         assert isinstance(leave, _Leave)
-        leave.breakers.settle(leave.permit, outcome)
+        leave.breakers.settle(leave.permit, outcome, self._clock())
 
     def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """See `Guard`."""
@@ -624,4 +621,4 @@ class ClusterGuard:
     def _give_back(self, breakers: ClusterBreakers, event: _Event) -> None:
         """A permit that is no longer needed: release it, or the scope waits for its probe until that expires."""
         if isinstance(event, PermitGranted):
-            breakers.settle(event.permit, "released")
+            breakers.settle(event.permit, "released", self._clock())

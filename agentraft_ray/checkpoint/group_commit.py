@@ -80,8 +80,11 @@ class Write:
 
     def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
         """Store the answers to the items at `positions`; wakes the caller when none is missing, unless it has gone."""
-        for position, reply in zip(positions, replies, strict=True):
-            self._replies[position] = reply
+        if len(positions) == len(self._replies):  # most writes fit one batch
+            self._replies = list(replies)
+        else:
+            for position, reply in zip(positions, replies, strict=True):
+                self._replies[position] = reply
         self._missing -= len(positions)
         if not self._missing and not self.future.done():
             self.future.set_result(self._replies)

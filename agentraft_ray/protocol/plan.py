@@ -122,7 +122,7 @@ class Plan:
     """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline share one plan.
 
     `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the steps; never over code, nor over how a run
-    waits. `roots` = the steps without parents.
+    waits. `roots` = the steps without parents. `standards` = (`goal`, `judged_by`) of each step of the block.
     """
 
     def __init__(self, spec: PlanSpec) -> None:
@@ -141,6 +141,7 @@ class Plan:
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
         self._goals = tuple(digest(step.goal.encode()) for step in spec.block)
         self._judged_by = self._judged_by_verifier(spec.policies.verifier)
+        self.standards = tuple(zip(self._goals, self._judged_by, strict=True))
         self._judged_before: dict[str, tuple[bytes, ...]] = {}
 
     def within(self, budget: BudgetSpec) -> Plan:

@@ -353,13 +353,13 @@ class LocalBreakers:
         with self._turn:
             return self._scoped.standings(now)
 
-    def settle(self, permit: Any, outcome: Any) -> None:
+    def settle(self, permit: Any, outcome: Any, now: float) -> None:
         """Count how an attempt ended."""
         with self._turn:
             if type(permit) is not LocalPermit:
-                self._scoped.settle(permit, outcome, time.time())
+                self._scoped.settle(permit, outcome, now)
             elif outcome == "failure" or (outcome == "success" and not self._scoped.is_healthy(permit.scope)):
-                self._scoped.observe(permit.scope, permit.generation, permit.attempt_id, permit.run_id, outcome == "failure", time.time())
+                self._scoped.observe(permit.scope, permit.generation, permit.attempt_id, permit.run_id, outcome == "failure", now)
             if self._plain is not None and outcome == "success":
                 self._plain.record_success()
             elif self._plain is not None and outcome in {"failure", "error"}:

@@ -42,7 +42,7 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.outputs import TASK_INPUTS
-from agentraft_ray.telemetry.tracing import current_trace, traced, tracing
+from agentraft_ray.telemetry.tracing import Tracing, current_trace, tracing
 
 __all__ = [
     "Acknowledged",
@@ -170,7 +170,7 @@ class RunLogs:
         Raises RunIdConflict if the id belongs to another task, or to a run of another pipeline that has not finished, RunExpired if only a
         tombstone is left.
         """
-        admission = PendingAdmission(self, run_id, task, plan, owner, current_trace())
+        admission = PendingAdmission(self, run_id, task, plan, owner, current_trace(), tracing())
         [answer] = await self.store.admit_many([admission.new])
         await admission.settle(answer)
         return admission
@@ -332,18 +332,17 @@ class PendingAdmission:
     """A new run on its way to the store. Send `new`, and give the answer to `settle`.
 
     After that, `created` = this admission has made the run. `is_claimed` = `owner` has it too, by the same write: then `state` is the fold
-    of its log, and `trace` has the spans of this epoch. `parent` = the trace context of the caller.
+    of its log, and `trace` has the spans of this epoch. `parent` = the trace context of the caller, `spans` = what `tracing` gave.
     """
 
     __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
 
-    def __init__(self, logs: RunLogs, run_id: str, task: TaskRecord, plan: Plan, owner: str, parent: str) -> None:
+    def __init__(self, logs: RunLogs, run_id: str, task: TaskRecord, plan: Plan, owner: str, parent: str, spans: Tracing | None) -> None:
         self._logs = logs
         self.created = self.is_claimed = False
-        spans = tracing()
         self._span = None if spans is None else spans.admission(plan, run_id, parent)
         wanted, stored, self.state = logs.admission(run_id, task, plan, parent if self._span is None else self._span.context)
-        self.trace = traced(plan, run_id, self.state.trace) if owner and spans is not None else None
+        self.trace = spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
         entry, head = None, self.state.head
         if owner:
             unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)

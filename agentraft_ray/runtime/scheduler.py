@@ -350,7 +350,7 @@ class Scheduler(Generic[R]):
         for number in list(run.calls):
             self.executor.cancel(run, number)
         for permit in run.machine.permits():
-            run.hosted.breakers.settle(permit, "released")
+            run.hosted.breakers.settle(permit, "released", self.clock())
         if run.trace is not None:
             run.trace.end()
 
@@ -411,7 +411,7 @@ class Scheduler(Generic[R]):
         """The breaker itself has answered."""
         run = self._asked.pop(id(event.call), (None, None))[1]
         if run is not None and run.is_gone and isinstance(event, PermitGranted):
-            run.hosted.breakers.settle(event.permit, "released")
+            run.hosted.breakers.settle(event.permit, "released", self.clock())
         elif run is not None:
             self.answered(run, event, -1)
 
@@ -429,6 +429,7 @@ class Scheduler(Generic[R]):
 
     def appended(self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
         """The store has answered; each run alone."""
+        now = self.clock()
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
                 continue
@@ -438,7 +439,7 @@ class Scheduler(Generic[R]):
             try:
                 commands, commits = run.appended(answer)
                 self.commits += commits
-                self._act(run, commands)
+                self._act(run, commands, now)
             except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                 self._broke(run, error)
         self.advance()
@@ -506,6 +507,7 @@ class Scheduler(Generic[R]):
             if self._verdicts:
                 self._feed_verdicts()
             due, self._due = self._due, {}
+            has_appends = False
             for run in due:
                 if run.ready is not None or run.is_gone:
                     continue
@@ -513,13 +515,19 @@ class Scheduler(Generic[R]):
                     commands = run.machine.take_commands()
                     if commands is None:
                         run.ready = run.machine.take_ready()
-                        (self.on_ending if run.state.finished is not None and run.state.children else self.append)(run)
+                        if run.state.finished is not None and run.state.children:
+                            self.on_ending(run)
+                        else:
+                            self.appends.append(run)
+                            has_appends = True
                     elif commands:
-                        self._act(run, commands)
+                        self._act(run, commands, self.clock())
                     else:
                         self._rest(run)
                 except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                     self._broke(run, error)
+            if has_appends:
+                self.on_append()
 
     def _rest(self, run: R) -> None:
         """There is nothing to do for a run now: others work for it, it waits, or it is over."""
@@ -555,18 +563,17 @@ class Scheduler(Generic[R]):
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
 
-    def _act(self, run: R, commands: Iterable[AnyCommand]) -> None:
+    def _act(self, run: R, commands: Iterable[AnyCommand], now: float) -> None:
         machine, breakers = run.machine, run.hosted.breakers
         self._due[run] = None
         for command in commands:
             kind = type(command)
             if kind is ReleasePermit:
-                breakers.settle(command.permit, command.outcome)  # type: ignore[union-attr]
+                breakers.settle(command.permit, command.outcome, now)  # type: ignore[union-attr]
             elif kind is RunStep:
                 if machine.waits_for(command.call):  # type: ignore[union-attr]
                     self.executor.run_step(run, command)  # type: ignore[arg-type]
             elif kind is AcquirePermit:
-                now = self.clock()
                 answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
                 if answer is not None:
                     machine.feed(answer, now)
@@ -581,7 +588,7 @@ class Scheduler(Generic[R]):
             elif kind is CallAcknowledged:
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
-                self._cancel(run, command, self.clock())  # type: ignore[arg-type]
+                self._cancel(run, command, now)  # type: ignore[arg-type]
 
     def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
         event = self.executor.cancel(run, command.call.number)

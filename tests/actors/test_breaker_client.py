@@ -34,7 +34,7 @@ class FakeCoordinator:
         answers = [self.ask() for _ in range(count)]
         for answer in answers:
             assert isinstance(answer, PermitGranted)
-            self.breakers.settle(answer.permit, outcome)
+            self.breakers.settle(answer.permit, outcome, time.time())
 
     @property
     def state(self) -> BreakerState:
@@ -80,7 +80,7 @@ async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_p
     granted = [event.permit for event in one.events + two.events if isinstance(event, PermitGranted)]
     assert len(granted) == 1
     assert isinstance(granted[0], Permit)
-    (one if isinstance(one.events[0], PermitGranted) else two).breakers.settle(granted[0], "success")
+    (one if isinstance(one.events[0], PermitGranted) else two).breakers.settle(granted[0], "success", time.time())
     await until(lambda: one.state is two.state is BreakerState.CLOSED)
     one.end("success")
 

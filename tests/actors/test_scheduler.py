@@ -53,7 +53,7 @@ class Breakers:
     def permit_now(self, scope: str, attempt_id: str, run_id: str) -> None:
         """None is closed."""
 
-    def settle(self, permit: object, outcome: str) -> None:
+    def settle(self, permit: object, outcome: str, now: float) -> None:
         self.settled.append((permit, outcome))
 
 

@@ -43,7 +43,7 @@ def test_while_one_attempt_tries_whether_a_breaker_may_close_the_others_ask_agai
     now = time.time()
     first = ask("first", now)
     assert isinstance(first, PermitGranted)
-    breakers.settle(first.permit, "failure")
+    breakers.settle(first.permit, "failure", now)
     refused = ask("second", now)
     assert isinstance(refused, PermitDenied)
     assert refused.retry_at > now + 29.0
