@@ -241,12 +241,13 @@ def _missing(run_id: str) -> LogCorrupted:
 
 
 class Request(Job):
-    """A client's request in progress. `ask` is its message, `definition` what this process needs for it."""
+    """A client's request in progress at `actor`. `ask` is its message, `definition` what this process needs for it."""
 
-    __slots__ = ("ask", "client_queue", "definition")
+    __slots__ = ("actor", "ask", "client_queue", "definition")
 
-    def __init__(self, client_queue: ClientQueue[Request], ask: Any, definition: Any) -> None:
+    def __init__(self, actor: Any, client_queue: ClientQueue[Request], ask: Any, definition: Any) -> None:
         Job.__init__(self)
+        self.actor = actor
         self.client_queue = client_queue
         self.ask = ask
         self.definition = definition
@@ -262,6 +263,8 @@ class LongPollActor(ControlledActor):
 
     `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass their own.
     """
+
+    request_class = Request
 
     def __init__(
         self,
@@ -354,7 +357,7 @@ class LongPollActor(ControlledActor):
         if definition is None:
             client_queue.put(DefinitionMissing(ticket))
             return
-        request = Request(client_queue, ask, definition)
+        request = self.request_class(self, client_queue, ask, definition)
         if client_queue.was_cancelled(ticket):
             client_queue.put(self._called_off(request))
             return

@@ -135,8 +135,25 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     wrap: str = ""
 
 
+class OpenStep(Request):
+    """A request to run a step; see `StepHost`."""
+
+    __slots__ = ()
+    actor: WorkerActor
+
+    def recorder(self) -> CoordinatorRecorder:
+        """See `StepHost`."""
+        return self.actor.recorder(self)
+
+    def stop(self, running: RunningStep) -> None:
+        """See `StepHost`."""
+        self.actor.end_step(self, running)
+
+
 class WorkerActor(LongPollActor):
     """Runs steps. `settings` = encoded `WorkerSettings`; `leave` ends the process, `peer` makes a way to call an actor by its name."""
+
+    request_class = OpenStep
 
     def __init__(
         self,
@@ -181,7 +198,7 @@ class WorkerActor(LongPollActor):
 
     # --- one step ------------------------------------------------------------------------------------------------------------
 
-    def begin(self, request: Request) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
+    def begin(self, request: Any) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         """Accept a step; the result runs it, and the steps that speculate on its output."""
         if not self._has_threads:  # the constructor does not run on the event loop
             self._has_threads = True
@@ -189,7 +206,7 @@ class WorkerActor(LongPollActor):
         work = self._begun(request)
         return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
 
-    def _begun(self, request: Request) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
+    def _begun(self, request: OpenStep) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         work: StepRequest = request.ask
         if self._asking is None:
             outputs = self._outputs(request.definition, work.run_id)
@@ -212,7 +229,8 @@ class WorkerActor(LongPollActor):
             ) from None
         return found
 
-    def _recorder(self, request: Request) -> CoordinatorRecorder:
+    def recorder(self, request: Request) -> CoordinatorRecorder:
+        """The way from a step to the coordinator of its run."""
         work: StepRequest = request.ask
         coordinator, children = partial(self._coordinator, request.client_queue.client), partial(self._children, request)
         return CoordinatorRecorder(coordinator, work.run_id, work.command.call, children)
@@ -238,22 +256,18 @@ class WorkerActor(LongPollActor):
             known = self._coordinators[name] = self._make_peer(name)
         return known
 
-    async def _run_with_fetched(self, request: Request, outputs: LoggedOutputs) -> StepReturned | SpeculationReturned | StepRaised:
+    async def _run_with_fetched(self, request: OpenStep, outputs: LoggedOutputs) -> StepReturned | SpeculationReturned | StepRaised:
         task, near = await self._fetched(request.ask, outputs)
         return await self._run(request, task, near, outputs)
 
     def _run(
-        self, request: Request, task: TaskRecord, near: dict[int, bytes], outputs: LoggedOutputs
+        self, request: OpenStep, task: TaskRecord, near: dict[int, bytes], outputs: LoggedOutputs
     ) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
         work: StepRequest = request.ask
-        command = work.command
-        running = request.running = self._runner.prepare(
-            command.call, command, request.definition, work.run_id, task, outputs, near, partial(self._recorder, request)
-        )
-        done = self._runner.run(running, request.definition, command.step, partial(self._ends, request))
+        running = request.running = self._runner.prepare(work.command, request.definition, work.run_id, task, outputs, near, request)
         if self._ends_after_s is None or running.timeout_s is None:
-            return done
-        return self._watched(done, running.timeout_s, self._ends_after_s)
+            return running.run()
+        return self._watched(running.run(), running.timeout_s, self._ends_after_s)
 
     async def _watched(
         self, work: Awaitable[StepReturned | SpeculationReturned | StepRaised], timeout_s: float, grace_s: float
@@ -276,7 +290,7 @@ class WorkerActor(LongPollActor):
         """The clock of an async step rings from here on; most are done before they would need one."""
         running: RunningStep | SpeculativeSteps | None = request.running
         if isinstance(running, RunningStep) and running.is_async and (left_s := running.left_s()) is not None:
-            request.timer = asyncio.get_running_loop().call_later(left_s, self._ends, request, running)
+            request.timer = asyncio.get_running_loop().call_later(left_s, self.end_step, request, running)
 
     def lends(self, step: object, waits: bool) -> None:
         """See `Lender`."""
@@ -319,7 +333,7 @@ class WorkerActor(LongPollActor):
             return Answered(request.ask.ticket, event)
         return Answered(request.ask.ticket, running.called_off())
 
-    def _ends(self, request: Request, running: RunningStep) -> None:
+    def end_step(self, request: Request, running: RunningStep) -> None:
         """The step has timed out, or waits for people: tell the coordinator, and stop the step if possible."""
         if (
             self._ends_after_s is not None and not running.is_asking

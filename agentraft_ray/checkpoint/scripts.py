@@ -229,11 +229,12 @@ end
 
 local function run_id(at) return string.match(KEYS[at], '{([^}]*)') end
 
--- The index is a list of hints that readers correct: no append fails because of it.
-local function relist(at, from, to)
-  if not HAS_INDEX then return end
-  local run = run_id(at)
-  if type(try('ZADD', to, next_score(), run)) == 'number' then try('ZREM', from, run) end
+-- The index is a list of hints that readers correct: no append fails because of it. Runs that end are moved together.
+local ended, ended_at = {}, {}
+
+local function list_ended()
+  if #ended > 0 and type(try('ZADD', FINISHED, unpack(ended_at))) == 'number' then try('ZREM', OPEN, unpack(ended)) end
+  ended, ended_at = {}, {}
 end
 
 local function finish(at, outcome, head, token, append_id, has_more)
@@ -242,11 +243,18 @@ local function finish(at, outcome, head, token, append_id, has_more)
   for k = 0, has_more and 5 or 1 do
     if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
   end
-  relist(at, OPEN, FINISHED)
+  if HAS_INDEX then
+    local run = run_id(at)
+    ended[#ended + 1], ended_at[#ended_at + 1], ended_at[#ended_at + 2] = run, next_score(), run
+    if #ended == 200 then list_ended() end
+  end
 end
 
 local function reopen(at)
-  relist(at, FINISHED, OPEN)
+  if HAS_INDEX then
+    list_ended()
+    if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then try('ZREM', FINISHED, run_id(at)) end
+  end
   redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
 end
@@ -390,6 +398,7 @@ for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()
 end
+list_ended()
 return answers
 """
 TRANSITION = _INDEX_KEYS + _TRANSITION

@@ -293,7 +293,7 @@ class RunState:
             else:
                 positions = tuple(map(self.position, parents))
                 inputs = digest_of_parts(self._task_digest, *map(self.output_digest, parents))
-            known = (positions, inputs) + plan.standards[step % plan.width]  # noqa: RUF005 - unpacking makes a list first
+            known = (positions, inputs) + plan.standards[step % plan.width]
             if step in self.ready:
                 self._made_from[step] = known
         return known

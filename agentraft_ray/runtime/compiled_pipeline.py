@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
 import time
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
-from typing import Protocol
+from typing import Any, Protocol
 
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, RetryPolicy, Undecided
-from agentraft_ray.pipeline import Criticality, Pipeline, Step
+from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
 from agentraft_ray.runtime.outputs import OutputType, output_types
@@ -25,7 +26,17 @@ from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
-__all__ = ["ROLLBACK_DEPTH", "CompiledPipeline", "HostedPipeline", "RunSettings", "budget_spec", "compile_pipeline", "plan_of_pipeline"]
+__all__ = [
+    "ROLLBACK_DEPTH",
+    "CompiledPipeline",
+    "HostedPipeline",
+    "HostedStep",
+    "RunSettings",
+    "StepFunction",
+    "budget_spec",
+    "compile_pipeline",
+    "plan_of_pipeline",
+]
 
 ROLLBACK_DEPTH = 3
 _NO_VERDICT = VerificationResult.fault("there was no verdict yet")
@@ -57,6 +68,26 @@ class RunSettings:
     outage_s: float = 900.0
 
 
+@dataclass(frozen=True, slots=True)
+class StepFunction:
+    """What it takes to run a step. `is_async`: it runs on the event loop. `pure` as in `Step`; `votes`: each call is one of several
+    samples."""
+
+    fn: Callable[[StepContext], Any]
+    output_type: OutputType
+    is_async: bool
+    pure: bool
+    votes: bool
+
+
+def _is_async(fn: Callable[..., Any]) -> bool:
+    while isinstance(fn, partial):
+        fn = fn.func
+    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:  # also a proxy of such a function
+        return True
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(getattr(fn, "__call__", None))  # noqa: B004
+
+
 @dataclass(frozen=True)
 class CompiledPipeline:
     """A pipeline with its verifier and policies. `plain` is the plain breaker where the user passed one, `calibrated` what the
@@ -72,9 +103,10 @@ class CompiledPipeline:
     definition: bytes = field(default=b"", repr=False)
 
     @cached_property
-    def block(self) -> Sequence[Step]:
-        """The steps of the pipeline's block; step `n` is ``block[n % plan.width]``."""
-        return self.pipeline.block
+    def functions(self) -> tuple[StepFunction, ...]:
+        """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
+        pairs = zip(self.pipeline.block, self.output_types, strict=True)
+        return tuple(StepFunction(step.fn, output, _is_async(step.fn), step.pure, step.samples is not None) for step, output in pairs)
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -313,7 +345,7 @@ class HostedPipeline:
         self.width = compiled.plan.width
         self.block = [
             HostedStep(output_type, None if callable(step.needs_approval) else verifier)
-            for step, output_type, verifier in zip(compiled.block, compiled.output_types, compiled.verifiers, strict=True)
+            for step, output_type, verifier in zip(compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True)
         ]
         self.last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
 

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import chain
 from typing import Any
 
@@ -41,8 +41,10 @@ from agentraft_ray.protocol.messages import (
     PermitDenied,
     PermitGranted,
     RunStep,
+    SpeculationReturned,
     StepCalled,
     StepRaised,
+    StepReturned,
     VerdictReturned,
     Verify,
 )
@@ -138,6 +140,14 @@ class _Call(Job):
         elif isinstance(answer, Exception):
             self.executor.on_broken(self.run, answer)
 
+    def recorder(self) -> LocalRecorder:
+        """See `StepHost`."""
+        return self.executor.recorder(self)
+
+    def stop(self, running: RunningStep) -> None:
+        """See `StepHost`."""
+        self.executor.end(self, running)
+
 
 class LocalRecorder:
     """The way from a step of this process to its run; see `Recorder`. `record` is that of the scheduler, with the appends that follow."""
@@ -229,7 +239,7 @@ class LocalExecutor:
         """See `JobHost`."""
         running = call.running
         if isinstance(running, RunningStep) and running.is_async and (left_s := running.left_s()) is not None:
-            call.timer = asyncio.get_running_loop().call_later(left_s, self._ends, call, running)
+            call.timer = asyncio.get_running_loop().call_later(left_s, call.stop, running)
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
         """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
@@ -258,7 +268,11 @@ class LocalExecutor:
         if task is not None:
             call.run.stopping.append(task)
 
-    def _ends(self, call: _Call, running: RunningStep) -> None:
+    def recorder(self, call: _Call) -> LocalRecorder:
+        """The way from a step to its run."""
+        return LocalRecorder(call.run, call.command.call, self._record, self._children)
+
+    def end(self, call: _Call, running: RunningStep) -> None:
         """The step has timed out, or waits for people: tell its run, and stop the step if possible."""
         if not call.is_settled:
             self._stop(call)
@@ -270,12 +284,8 @@ class LocalExecutor:
             await self._see_owner(run)
         parents = run.hosted.plan.parents(step)
         near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
-        compiled = run.hosted.compiled
-        recorder = partial(LocalRecorder, run, command.call, self._record, self._children)
-        running = call.running = self._runner.prepare(
-            command.call, command, compiled, run.run_id, run.state.task, run.outputs, near, recorder
-        )
-        work = self._runner.run(running, compiled, step, partial(self._ends, call))
+        running = call.running = self._runner.prepare(command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call)
+        work: Awaitable[StepReturned | SpeculationReturned | StepRaised] = running.run()
         if run.trace is not None:
             run.trace.dispatched(command)
             work = run.trace.within(command, work)

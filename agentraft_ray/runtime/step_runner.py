@@ -12,14 +12,13 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from functools import partial
 from itertools import chain
 from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
-from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
 from agentraft_ray.identity import digest
 from agentraft_ray.outages import outage_of
@@ -35,7 +34,7 @@ from agentraft_ray.protocol.messages import (
 )
 from agentraft_ray.protocol.plan import Plan, StepSpec
 from agentraft_ray.protocol.records import TaskRecord
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray.runtime.inner_calls import AttemptOver, Recorder, StepCalls
 from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
 from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
@@ -45,7 +44,7 @@ from agentraft_ray.telemetry.logs import running_step
 from agentraft_ray.telemetry.metrics import PipelineCounter
 from agentraft_ray.tracebacks import at_work
 
-__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepRunner", "TaskPool", "count_executions", "ends_us"]
+__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepHost", "StepRunner", "TaskPool", "count_executions", "ends_us"]
 
 
 T = TypeVar("T")
@@ -54,12 +53,21 @@ T = TypeVar("T")
 _log = logging.getLogger("agentraft_ray")
 
 
+class StepHost(Protocol):
+    """Who waits for one attempt."""
+
+    def recorder(self) -> Recorder:
+        """The way to the owner of the run, for inner calls."""
+
+    def stop(self, running: RunningStep) -> None:
+        """The attempt waits for people, or its time is over: stop it, with `ended` as its event."""
+
+
 class RunningStep:
     """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
 
-    The clock starts when the function does: waiting for a thread does not count. `pure` as in `Step`, `votes` = it is
-    one of several samples. `recorder` makes the way to the owner of the run; it and `recorded` are
-    for inner calls, see `StepCalls`.
+    The clock starts when the function does: waiting for a thread does not count. Without a `host` it is speculative, and can record
+    nothing. `recorded` is for inner calls, see `StepCalls`.
     """
 
     __slots__ = (
@@ -68,13 +76,12 @@ class RunningStep:
         "_calls",
         "_coroutine",
         "_ctx",
-        "_fn",
+        "_function",
         "_host",
-        "_pure",
+        "_loop",
         "_recorded",
-        "_recorder",
+        "_runner",
         "_thread",
-        "_votes",
         "call",
         "is_async",
         "timeout_s",
@@ -82,30 +89,27 @@ class RunningStep:
 
     def __init__(
         self,
+        runner: StepRunner,
         call: Any,
-        fn: Callable[[StepContext], Any],
+        function: StepFunction,
         ctx: StepContext,
         timeout_s: float | None,
-        pure: bool = False,
-        votes: bool = False,
-        recorder: Callable[[], Recorder] | None = None,
+        host: StepHost | None = None,
         recorded: tuple[tuple[bytes, int], ...] = (),
     ) -> None:
         self.call = call
         self.timeout_s = timeout_s
-        self.is_async = _is_async(fn)  # it runs on the event loop
-        self._fn = fn
+        self.is_async = function.is_async
+        self._runner = runner
+        self._function = function
         self._ctx = ctx
-        self._pure = pure
+        self._host = host
+        self._recorded = recorded
         self._began = 0.0
         self._billed = FREE
         self._coroutine: Any = None  # what runs, to report where a step hangs
         self._thread: int | None = None
-        self._votes = votes
-        self._recorder = recorder
-        self._recorded = recorded
         self._calls: StepCalls | None = None
-        self._host: Any = None
 
     def __deepcopy__(self, memo: object) -> Self:
         """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
@@ -115,29 +119,27 @@ class RunningStep:
         """A step may send its context to another process, which cannot record anything."""
         return _Elsewhere, ()
 
-    async def run(
-        self, threads: StepThreads, bytes_max: int, wanted: Any, ends: Callable[[RunningStep], None] | None, *, is_timed: bool = False
-    ) -> StepReturned | StepRaised:
+    async def run(self) -> StepReturned | StepRaised:
         """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
 
-        `wanted` = the `OutputType` of the function. `ends` is called when the attempt is to be
-        stopped, with `ended` as its event: it waits for people, or its time is over. Unless `is_timed`, the host checks the latter, by
-        `left_s`.
+        The host checks the time-out of an async function, by `left_s`; that of a sync one stops it from here.
         """
-        fn, ctx, is_async = self._fn, self._ctx, self.is_async
-        timer = None
-        self._host = threads, bytes_max, asyncio.get_running_loop(), ends
+        ctx, timer = self._ctx, None
+        self._loop = asyncio.get_running_loop()
         ctx.host = self
         labelled = running_step.set(ctx)
         try:
-            if not is_async:
-                await threads.take_room()
-            self._began = time.perf_counter()
-            if is_timed and self.timeout_s is not None and ends is not None:
-                timer = asyncio.get_running_loop().call_later(self.timeout_s, ends, self)
-            output = fn(ctx) if is_async else await threads.call(self._in_thread, ctx)
-            self._thread = None
-            if is_async or inspect.isawaitable(output):
+            if self.is_async:
+                self._began = time.perf_counter()
+                output = self._function.fn(ctx)
+            else:
+                await self._runner.threads.take_room()
+                self._began = time.perf_counter()
+                if self.timeout_s is not None and self._host is not None:
+                    timer = self._loop.call_later(self.timeout_s, self._host.stop, self)
+                output = await self._runner.threads.call(self._in_thread, ctx)
+                self._thread = None
+            if self.is_async or inspect.isawaitable(output):
                 self._coroutine = output
                 output = await output
         except BaseException as error:
@@ -151,28 +153,27 @@ class RunningStep:
             running_step.reset(labelled)
             if timer is not None:
                 timer.cancel()
-        return self._returned(output, bytes_max, wanted)
+        return self._returned(output)
 
     def _in_thread(self, ctx: StepContext) -> Any:
         self._thread = threading.get_ident()
-        return self._fn(ctx)
+        return self._function.fn(ctx)
 
     @property
     def calls(self) -> StepCalls:
         """What the function calls through its context; made at the first call, since most steps have none."""
         if self._calls is None:
-            threads, bytes_max, loop, ends = self._host
-            why = "votes" if self._votes else "is pure" if self._pure else ""
-            suspend = None if ends is None else partial(ends, self)
+            host, function = self._host, self._function
+            why = "votes" if function.votes and host is not None else "is pure" if function.pure else ""
             made = StepCalls(
                 self._ctx,
-                None if self._recorder is None else self._recorder(),
+                None if host is None else host.recorder(),
                 self._recorded,
-                threads,
-                bytes_max,
+                self._runner.threads,
+                self._runner.bytes_max,
                 self.bill,
-                loop,
-                suspend,
+                self._loop,
+                None if host is None else partial(host.stop, self),
                 why,
                 waits_in_thread=not self.is_async,
             )
@@ -225,9 +226,10 @@ class RunningStep:
         """The event for an attempt that is no longer awaited: it only carries the bill."""
         return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
 
-    def _returned(self, output: Any, bytes_max: int, wanted: Any) -> StepReturned | StepRaised:
+    def _returned(self, output: Any) -> StepReturned | StepRaised:
+        bytes_max = self._runner.bytes_max
         try:
-            data = encode_output(output, wanted)
+            data = self._function.output_type.encode(output)
         except OutputNotEncodable as error:
             return self._raised(FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}"))
         except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
@@ -249,7 +251,7 @@ class RunningStep:
             _log.warning(
                 "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about
             )
-        if away is not None and self._pure:
+        if away is not None and self._function.pure:
             away = msgspec.structs.replace(away, is_harmless=True)
         given = b"" if self._calls is None else self._calls.given
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, given)
@@ -283,15 +285,6 @@ def ends_us(error: BaseException) -> bool:
     return isinstance(error, KeyboardInterrupt)
 
 
-def _is_async(fn: Callable[..., Any]) -> bool:
-    code = getattr(fn, "__code__", None)
-    if code is not None and code.co_flags & inspect.CO_COROUTINE:  # most are; it is asked for every attempt
-        return True
-    while isinstance(fn, partial):
-        fn = fn.func
-    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(getattr(fn, "__call__", None))  # noqa: B004
-
-
 class SpeculativeSteps:
     """A step with its speculative successors, and their bill. `call` is its id at the host; it is in the event."""
 
@@ -300,7 +293,7 @@ class SpeculativeSteps:
 
     def __init__(
         self,
-        call: Any,
+        runner: StepRunner,
         asked: RunStep,
         run_id: str,
         task: TaskRecord,
@@ -309,7 +302,8 @@ class SpeculativeSteps:
         compiled: CompiledPipeline,
     ) -> None:
         """`near` = the encoded outputs of the first step's parents, by step; the speculative steps add their own."""
-        self.call = call
+        self.call = asked.call
+        self._runner = runner
         self._asked = asked
         self._run_id = run_id
         self._task = task
@@ -319,13 +313,13 @@ class SpeculativeSteps:
         self._running: set[RunningStep] = set()
         self._spent = FREE
 
-    async def run(self, threads: StepThreads, bytes_max: int) -> SpeculationReturned | StepRaised:
+    async def run(self) -> SpeculationReturned | StepRaised:
         """Run until a step has no output, or as far as was asked. Only cancellation passes through."""
         plan, made, basis, size = self._compiled.plan, list[StepSamples](), b"", 0
         step: int | None = self._asked.step
         spent = FREE
         while step is not None:
-            outcome = await self._step(step, basis, threads, bytes_max, is_first=not made)
+            outcome = await self._step(step, basis, is_first=not made)
             if isinstance(outcome, StepRaised):
                 if not made:
                     return outcome
@@ -357,14 +351,14 @@ class SpeculativeSteps:
         """The event for speculation that is no longer awaited: it only carries the bill."""
         return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
 
-    async def _step(self, step: int, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepSamples | StepRaised:
+    async def _step(self, step: int, basis: bytes, *, is_first: bool) -> StepSamples | StepRaised:
         spec = self._compiled.plan.step(step)
         before = self._spent
         if spec.timeout_s is None:
-            return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
+            return await self._vote(step, spec, basis, is_first=is_first)
         try:
             async with asyncio.timeout(spec.timeout_s) as timer:
-                return await self._vote(step, spec, basis, threads, bytes_max, is_first=is_first)
+                return await self._vote(step, spec, basis, is_first=is_first)
         except TimeoutError:
             if not timer.expired():
                 raise
@@ -373,16 +367,14 @@ class SpeculativeSteps:
             self._spent = before + cost
             return StepRaised(self.call, FailureCause.TIMED_OUT, f"it did not return within {spec.timeout_s} s", cost)
 
-    async def _vote(
-        self, step: int, spec: StepSpec, basis: bytes, threads: StepThreads, bytes_max: int, *, is_first: bool
-    ) -> StepSamples | StepRaised:
+    async def _vote(self, step: int, spec: StepSpec, basis: bytes, *, is_first: bool) -> StepSamples | StepRaised:
         """One answer, or as many samples as it takes until one is ahead: under a budget no more than were reserved."""
         answers: dict[bytes, int] = {}
         drawn, cost, wanted = 0, FREE, spec.ahead_by or 1
         away: StepRaised | None = None
         is_metered = self._compiled.plan.policies.budget is not None
         while wanted > 0:
-            samples = [self._sample(step, number, threads, bytes_max, is_first=is_first) for number in range(drawn, drawn + wanted)]
+            samples = [self._sample(step, number, is_first=is_first) for number in range(drawn, drawn + wanted)]
             for event in await asyncio.gather(*samples) if wanted > 1 else [await samples[0]]:
                 cost = cost + event.cost
                 if isinstance(event, StepReturned):
@@ -398,7 +390,7 @@ class SpeculativeSteps:
             wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.samples_max - drawn)
         return StepSamples(tuple(answers.items()), drawn, basis, cost)
 
-    async def _sample(self, step: int, sample: int, threads: StepThreads, bytes_max: int, *, is_first: bool) -> StepReturned | StepRaised:
+    async def _sample(self, step: int, sample: int, *, is_first: bool) -> StepReturned | StepRaised:
         asked, compiled = self._asked, self._compiled
         context = StepContext(
             task_copy(self._task),
@@ -411,10 +403,9 @@ class SpeculativeSteps:
             sample,
             keys_of=asked.keys_of,
         )
-        running = RunningStep(self.call, compiled.pipeline.step_at(step).fn, context, None, pure=True)
+        running = RunningStep(self._runner, self.call, compiled.functions[step % compiled.plan.width], context, None)
         self._running.add(running)
-        types = compiled.output_types
-        event = await running.run(threads, bytes_max, types[step % len(types)], None)
+        event = await running.run()
         self._running.discard(running)
         self._spent = self._spent + event.cost
         return event
@@ -438,44 +429,31 @@ class StepRunner:
 
     def prepare(
         self,
-        call: Any,
         asked: RunStep,
         compiled: CompiledPipeline,
         run_id: str,
         task: TaskRecord,
         outputs: CommittedOutputs,
         near: dict[int, bytes],
-        recorder: Callable[[], Recorder],
+        host: StepHost,
     ) -> RunningStep | SpeculativeSteps:
-        """An attempt that is about to run. `call` is what its host knows it by; `near` = the encoded outputs of its parents, by step;
-        `recorder` makes the way to the owner of the run, for the inner calls of the step."""
+        """An attempt that is about to `run`. `near` = the encoded outputs of its parents, by step."""
         if asked.speculate is not None:
-            return SpeculativeSteps(call, asked, run_id, task, outputs, near, compiled)
-        step = asked.step
+            return SpeculativeSteps(self, asked, run_id, task, outputs, near, compiled)
+        step, plan = asked.step, compiled.plan
         context = StepContext(
             task_copy(task),
             AncestorOutputs(outputs, step, near),
             asked.attempt,
             asked.hint,
             run_id,
-            compiled.plan.name(step),
+            plan.name(step),
             asked.lineage,
             asked.sample,
             FREE,
             asked.keys_of,
         )
-        wanted = compiled.block[step % compiled.plan.width]
-        return RunningStep(call, wanted.fn, context, asked.timeout_s, wanted.pure, wanted.samples is not None, recorder, asked.recorded)
-
-    def run(
-        self, running: RunningStep | SpeculativeSteps, compiled: CompiledPipeline, step: int, ends: Callable[[RunningStep], None]
-    ) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
-        """Run it to its end. `ends` is called when it must be stopped, because it waits for people or a sync function has timed out; the
-        host checks the time-out of an async one."""
-        if isinstance(running, SpeculativeSteps):
-            return running.run(self.threads, self.bytes_max)
-        types = compiled.output_types
-        return running.run(self.threads, self.bytes_max, types[step % len(types)], ends, is_timed=not running.is_async)
+        return RunningStep(self, asked.call, compiled.functions[step % plan.width], context, asked.timeout_s, host, asked.recorded)
 
 
 # --- the tasks that steps and verdicts run in -------------------------------------------------------------------------------------
