@@ -44,7 +44,7 @@ _REPLIES = list[Reply | StepWaits | SessionChanged]
 BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second exchange goes to a peer, unless they fill one: a message costs
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
-QUICK_BATCH_MIN = 128  # fewer quick requests are not divided among peers: a second message would take longer than their work
+QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
 _LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
 _ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
 _IN_FLIGHT_MAX = 2  # one exchange is worked on while the next one is on its way

@@ -307,7 +307,7 @@ local function append()
   status = STATUS[status]
 
   local m = try('HMGET', meta, 'token', 'status', 'head', 'size')
-  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or try('LLEN', log) ~= position then
+  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or count == 0 or try('LLEN', log) ~= position then
     local answer = refusal(at, m, wide, leased, token, expected, position, append_id, head)
     if answer then return answer end
   end
@@ -345,8 +345,9 @@ local function admit()
     if problem then return problem end
   end
   if HAS_INDEX then
-    local added = try('ZADD', OPEN, next_score(), run_id(at))
-    if type(added) == 'table' then return failed(added.err, OPEN) end
+    local problem = foreign(OPEN, 'zset')
+    if problem then return problem end
+    call('ZADD', OPEN, next_score(), run_id(at))
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
   call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import msgspec
 
@@ -160,7 +160,7 @@ class Mirror:
         self._wait_s = wait_s
         self._followed: OrderedDict[str, None] = OrderedDict()
 
-    async def follow(self, state: RunState, outputs: RunOutputs, first: int, records: tuple[Record, ...]) -> None:
+    async def follow(self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]) -> None:
         """Mirror the commits and rollbacks that are now in the log, from position `first` on."""
         try:
             async with asyncio.timeout(self._wait_s):
@@ -182,7 +182,7 @@ class Mirror:
         if len(self._followed) > _FOLLOWED_MAX:
             self._followed.popitem(last=False)
 
-    async def _repeat(self, state: RunState, outputs: RunOutputs, first: int, records: tuple[Record, ...]) -> None:
+    async def _repeat(self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]) -> None:
         for position, record in enumerate(records, first):
             if isinstance(record, StepCommitted):
                 await self._save(state, outputs, record)

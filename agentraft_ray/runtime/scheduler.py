@@ -211,7 +211,7 @@ def _instant_verdict(
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
         history = History(run.outputs, step, near)
-        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s, _NO_SPENDING))
+        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     given, checked = hosted.last_checked
@@ -235,7 +235,6 @@ R = TypeVar("R", bound=ActiveRun)
 _APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
 _NOTHING_NEAR: Mapping[int, bytes] = {}
-_NO_SPENDING = Spending()  # instant verdicts pay for nothing
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 

@@ -57,7 +57,7 @@ _LABEL = re.compile(
     r")\s*"
 )
 
-# What services and models say instead of a result, in one short paragraph. For text in lower case: ignoring case takes thrice as long.
+# What services and models say instead of a result, in one short paragraph. Written in lower case; see `_excuse`.
 _EXCUSE = re.compile(
     r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?:"
     r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))|something went wrong"
@@ -84,6 +84,7 @@ _EXCUSE = re.compile(
     r"|dabei kann ich)|(?:je suis )?désolée?[^.\n]{0,20} je ne peux pas"
     r"|lo siento[^.\n]{0,10} no puedo|mi dispiace[^.\n]{0,10} non posso|(?:抱歉|对不起)[，,]?(?:但)?我(?:无法|不能))"
 )
+_EXCUSE_IN_ANY_CASE = re.compile(_EXCUSE.pattern, re.IGNORECASE)
 _ANY_HEAD = re.compile(r"\s*+(?:\{|" + "|".join(one.pattern.removeprefix(r"\s*") for one in (_REPORTED, _RAISED, _LABEL)) + ")")
 
 # Leftovers of the format of a model's turns, and of unfilled templates.
@@ -156,8 +157,13 @@ def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> str
         if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
             return "an error object"
     if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
-        head = _EXCUSE.match(text.lower())
+        head = _excuse(text)
     return f"an error message or an excuse ({' '.join(text[: head.end()].split())[:60]})" if head else None
+
+
+def _excuse(text: str) -> re.Match[str] | None:
+    """To ignore case takes half as long again as to lower it, which is the same only in ASCII: ``"İ".lower()`` is two characters."""
+    return _EXCUSE.match(text.lower()) if text.isascii() else _EXCUSE_IN_ANY_CASE.match(text)
 
 
 def _remnant(text: str, request: VerifyInput) -> str | None:
@@ -199,7 +205,7 @@ def _is_error_object(data: Any) -> bool:
         or fields.get("iserror") is True
         or "error" in (fields.get("type"), fields.get("status"))
         or (len(fields) > 1 and re.fullmatch(r"[45]\d\d", status) is not None)
-        or (isinstance(said, str) and bool(_LABEL.fullmatch(said) or _EXCUSE.match(said.lower())))
+        or (isinstance(said, str) and bool(_LABEL.fullmatch(said) or _excuse(said)))
     )
 
 

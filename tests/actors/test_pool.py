@@ -374,7 +374,7 @@ async def test_nothing_new_is_sent_while_the_pool_is_held() -> None:
         await until(lambda: peer.got == [1], "it is sent")
 
 
-@pytest.mark.parametrize(("quick", "slow", "sizes"), [(10, 0, [10]), (140, 0, [12, 128]), (300, 0, [150, 150]), (9, 1, [5, 5])])
+@pytest.mark.parametrize(("quick", "slow", "sizes"), [(10, 0, [10]), (40, 0, [8, 32]), (80, 0, [40, 40]), (9, 1, [5, 5])])
 async def test_few_quick_requests_travel_in_one_message_and_all_others_are_divided(quick: int, slow: int, sizes: list[int]) -> None:
     peers = Scripted("one"), Scripted("other")
     async with pooled(*peers) as (pool, _):

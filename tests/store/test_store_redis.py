@@ -217,6 +217,51 @@ async def test_a_foreign_type_at_the_index_is_seen_at_open(server: TestServer) -
     await store.close()
 
 
+@pytest.mark.parametrize(
+    ("trouble", "repair"),
+    [
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
+        ("CONFIG SET min-replicas-to-write 1", "CONFIG SET min-replicas-to-write 0"),
+        ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE"),
+    ],
+)
+@pytest.mark.parametrize("write", ["admission", "append", "end"])
+async def test_a_write_waits_for_a_server_that_takes_none_for_now(
+    server: TestServer, store: RedisCheckpointStore, write: str, trouble: str, repair: str
+) -> None:
+    pen = await admitted(store)
+    work = admitted(store) if write == "admission" else pen.write(b"more", status="open" if write == "append" else "finished")
+    trips = store.tally.round_trips
+    with server.client() as client:
+        client.execute_command(*trouble.split())
+        try:
+            writing = asyncio.ensure_future(work)
+            while store.tally.round_trips == trips and not writing.done():
+                await asyncio.sleep(0.005)
+        finally:
+            client.execute_command(*repair.split())
+    await writing
+    assert (await present(store, pen.run_id)).index == (2 if write == "admission" else 3)
+
+
+async def test_runs_that_end_in_one_batch_are_listed_in_their_order_unless_it_reopens_them(
+    server: TestServer, store: RedisCheckpointStore
+) -> None:
+    """More than the script moves at a time. The sets are read directly, because a listing would repair them."""
+    server.flush()
+    pens = await asyncio.gather(*(admitted(store) for _ in range(250)))
+    ends = [pen.entry(b"finished", status="finished") for pen in pens]
+    last = ends[-1]
+    again = LogWriter(store, last.run_id, OwnerToken(9, "new"), last.index + 1, last.new_head)
+    batches = store.tally.batches
+    answers = await store.append_many([*ends, again.entry(b"reopened", claim=last.token, status="parked", reopens=True)])
+    assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 251
+    assert store.tally.batches == batches + 1
+    with server.client() as client:
+        assert client.zrange(store.keys.finished, 0, -1) == [pen.run_id.encode() for pen in pens[:-1]]
+        assert client.zrange(store.keys.open, 0, -1) == [last.run_id.encode()]
+
+
 async def test_a_foreign_type_at_the_documents_is_refused_and_left_alone(server: TestServer, store: RedisCheckpointStore) -> None:
     taken = RedisCheckpointStore(server.url, prefix="papers")
     with server.client() as client:

@@ -145,6 +145,7 @@ async def test_what_says_something_passes(output):
         {"Message": "User is not authorized to access this resource"},
         "Could you please provide the text you would like me to summarise?",
         "I'm sorry, but as an AI language model I cannot provide medical advice.",
+        "I cannot open the İzmir document.",
         "'jq' is not recognized as an internal or external command",
         "Dear [Your Name],\n\nthank you.",
         "Hello {{ customer.name }}, your order is on its way.",
