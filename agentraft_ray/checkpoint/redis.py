@@ -458,7 +458,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             return []
         run_ids = [check_run_id(new.run_id) for new in admissions]
         here = await self._calls.here()
-        items = [admit_item(new, new.nonce or secrets.token_bytes(8)) for new in admissions]
+        nonces = secrets.token_bytes(8 * len(admissions))
+        items = [admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8]) for at, new in enumerate(admissions)]
         replies = await here.writer.submit_all(Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids]))
         pairs = zip(admissions, replies, strict=True)
         return [Admission(True, new.meta()) if reply == 1 else self._admitted(here, new.run_id, reply) for new, reply in pairs]

@@ -548,8 +548,9 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
 
 def admit_item(new: NewRun, nonce: bytes) -> bytes:
     """The item of an admission; `nonce` identifies our own retry."""
-    meta, append_id = new.meta(), b"" if new.claim is None else new.claim.append_id
-    fields = (new.admission, *frame_list(new.records), meta.head, nonce, _packed(meta.token), append_id, *frame_list(_flat(new.blobs)))
+    claim = new.claim
+    token, head, append_id = (NO_OWNER, new.head, b"") if claim is None else (claim.token, claim.new_head, claim.append_id)
+    fields = (new.admission, *frame_list(new.records), head, nonce, _packed(token), append_id, *frame_list(_flat(new.blobs)))
     return Op.ADMIT + frame(fields)
 
 

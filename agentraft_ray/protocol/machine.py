@@ -175,7 +175,9 @@ class RunMachine(Run):
         """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes or speculation, and with no
         other attempt that could end the run before this one's cost is known."""
         attempt = self._calls.get(call.number) if call.token == self.token and len(self.attempts) == 1 else None
-        return attempt is not None and attempt.votes is None and not attempt.speculation and attempt.step not in self.state.histories
+        if attempt is None or attempt.votes is not None or attempt.speculation:
+            return False
+        return self.state.is_straight or attempt.step not in self.state.histories
 
     def permits(self) -> list[object]:
         """Permits of the breaker that are held now; a host that drops the machine gives them back."""

@@ -141,6 +141,7 @@ _MEMOS = frozenset({"plan", "_hashed", "_made_from"})  # what follows from the r
 
 _GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
+_STRAIGHT = frozenset({RunAdmitted, OwnerClaimed, StepCommitted})
 _FRESH = StepHistory()
 _NOTHING: frozenset[Any] = frozenset()  # what most runs have of most things; a set of their own would take 232 bytes
 
@@ -173,7 +174,6 @@ class RunState:
         "_made_from",
         "_positions",
         "_status",
-        "_task_digest",
         "accusations",
         "admitted_at",
         "answers",
@@ -197,6 +197,7 @@ class RunState:
         "head",
         "histories",
         "index",
+        "is_straight",
         "keys_of",
         "parked",
         "parked_at",
@@ -211,6 +212,7 @@ class RunState:
         "rollbacks",
         "run_id",
         "task",
+        "task_digest",
         "token",
         "trace",
         "traced_epochs",
@@ -231,6 +233,7 @@ class RunState:
         self.former_verifiers: tuple[str, ...] = ()
         self.keys_of = ""
         self.committed = 0
+        self.is_straight = True  # its log has only its admission, claims and commits, so all of the tables below but `ready` are empty
         self.ready: set[int] = set()
         self.histories: dict[int, StepHistory] = {}
         self.accusations: dict[int, tuple[int, int]] = {}  # accuser -> (suspect, position of its commit)
@@ -278,7 +281,7 @@ class RunState:
 
     def history(self, step: int) -> StepHistory:
         """The step's history; read-only, a shared empty one where nothing happened yet."""
-        return self.histories.get(step, _FRESH)
+        return _FRESH if self.is_straight else self.histories.get(step, _FRESH)
 
     def made_from(self, step: int) -> _Origin:
         """What a verdict about the step's output must be bound to: the log positions of its parents' present commits, and the
@@ -289,10 +292,10 @@ class RunState:
             parents = plan.parents(step)
             if len(parents) == 1:  # most steps have one; the same digest as below, in less time
                 positions: tuple[int, ...] = (self._positions[parents[0]],)
-                inputs = digest(DIGEST_FRAME + self._task_digest + DIGEST_FRAME + self.output_digest(parents[0]))
+                inputs = digest(DIGEST_FRAME + self.task_digest + DIGEST_FRAME + self.output_digest(parents[0]))
             else:
                 positions = tuple(map(self.position, parents))
-                inputs = digest_of_parts(self._task_digest, *map(self.output_digest, parents))
+                inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
             known = (positions, inputs) + plan.standards[step % plan.width]
             if step in self.ready:
                 self._made_from[step] = known
@@ -354,12 +357,15 @@ class RunState:
 
     def apply(self, record: Record, stored: bytes) -> None:
         """Fold one more record in. Raises LogCorrupted if it cannot be at this place of this log."""
-        if not self.index and type(record) is not RunAdmitted:
+        kind = type(record)
+        if not self.index and kind is not RunAdmitted:
             self._refuse("a log starts with the admission of its run")
-        if self.finished is not None and type(record) is not RunReopened:
+        if self.finished is not None and kind is not RunReopened:
             self._refuse("nothing follows the end of a run")
+        if kind not in _STRAIGHT:
+            self.is_straight = False
         try:
-            _APPLY[type(record)](self, record)
+            _APPLY[kind](self, record)
         except (LookupError, ArithmeticError, ValueError) as error:  # a step that does not exist, a digest that is none ...
             self._refuse(f"{type(error).__name__}: {error}")
         self.head = chain(self.head, stored)
@@ -379,7 +385,7 @@ class RunState:
             self._refuse("the fingerprint is not that of the plan")
         self.plan = plan_of(record.plan)
         self.task = record.task
-        self._task_digest = digest_of_parts(record.task.goal.encode(), record.task.inputs)
+        self.task_digest = digest_of_parts(record.task.goal.encode(), record.task.inputs)
         self.admitted_at = record.at
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers
@@ -430,16 +436,14 @@ class RunState:
         spec = plan.step(step)
         if certificate.kind != "pass" or spec.needs_approval or spec.approve_before:
             self._check_approval(certificate, spec)
-        self._settle(step, certificate.attempt, record.cost)
+        if self.is_straight:
+            self.charged = self.cost = self.cost + record.cost
+        else:
+            self._settle(step, certificate.attempt, record.cost)
+            self._forget_attempts(step)
         status[step] = _COMMITTED
         self._positions[step] = self.index
         _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
-        if step in self.histories:  # long texts that are no longer needed
-            self.histories[step].traceback, self.histories[step].evidence = "", ()
-        if self.calls:
-            self.calls.pop(step, None)
-        if self.questions:
-            self.questions.pop(step, None)
         self.committed += 1
         self.ready.discard(step)
         del self._made_from[step]
@@ -447,6 +451,14 @@ class RunState:
             if not status[child] and (plan.is_chain or all(map(status.__getitem__, plan.parents(child)))):
                 self.ready.add(child)
         self._progress(record.at)
+
+    def _forget_attempts(self, step: int) -> None:
+        """What a committed step no longer needs: its inner calls, its questions, and the long texts about its failures."""
+        self.calls.pop(step, None)
+        self.questions.pop(step, None)
+        history = self.histories.get(step)
+        if history is not None:
+            history.traceback, history.evidence = "", ()
 
     def _rejected(self, record: AttemptRejected) -> None:
         certificate = record.certificate
@@ -788,7 +800,7 @@ class RunState:
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
         """The certificate is about this output of the step's present attempt, made from its parents' present commits."""
         step = certificate.step
-        if step in self.histories or certificate.lineage or certificate.attempt:
+        if not self.is_straight or certificate.lineage or certificate.attempt:
             self._check_number(step, certificate.lineage, certificate.attempt)
         if certificate.run != self.run_id and not self._is_copied() and not self._is_proposed(certificate):
             self._refuse(f"the verdict is about run {certificate.run}")

@@ -68,12 +68,13 @@ _QUESTION_CHARS_MAX = 500
 
 def open_attempt(run: Run, step: int) -> None:
     """Open the next attempt of a ready step, in the phase that the state calls for."""
-    state = run.state
+    state, spec = run.state, run.plan.step(step)
     history = state.history(step)
-    spec = run.plan.step(step)
     attempt = run.attempts[step] = Attempt(step, spec, history.lineage, history.attempt, history.hint)
-    if state.booked:
-        attempt.cost = attempt.booked = state.booked.get(step, FREE)
+    if state.is_straight and not spec.approve_before:
+        _begin_first(run, attempt)
+        return
+    attempt.cost = attempt.booked = state.booked.get(step, FREE)
     if step in state.accusations:
         recheck(run, attempt)
     elif step in state.histories and state.exhausted(step):
@@ -83,7 +84,7 @@ def open_attempt(run: Run, step: int) -> None:
     elif spec.approve_before and (step, history.lineage) not in state.approved_to_run:
         attempt.phase = Phase.GATE
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
-    elif state.questions and state.questions.get(step):
+    elif state.questions.get(step):
         _await_answers(run, attempt)
     elif step not in state.histories:
         _begin_first(run, attempt)
@@ -254,7 +255,7 @@ def _send_with_speculation(run: Run, attempt: Attempt) -> None:
 
 def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, speculate: int | None) -> None:
     attempt.phase = RUNNING
-    calls = run.state.calls
+    state = run.state
     run.command(
         RunStep(
             run.open_call(attempt, sample),
@@ -266,8 +267,8 @@ def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, specu
             attempt.spec.timeout_s,
             fresh_worker,
             speculate,
-            run.state.keys_of,
-            tuple(calls[attempt.step].items()) if attempt.step in calls else (),
+            state.keys_of,
+            () if state.is_straight else tuple(state.calls.get(attempt.step, {}).items()),
         )
     )
 
@@ -534,7 +535,7 @@ HUMAN = "human:"
 def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -> None:
     """Ask for a verdict, unless one is `given`. About an output that was rejected before, ask another mechanism than the one that did."""
     assert attempt.payload is not None
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest) if run.state.histories else ()
+    before = () if run.state.is_straight else run.state.rejected_before(attempt.step, attempt.payload.digest)
     if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
         _settle_repeat(run, attempt)
         return

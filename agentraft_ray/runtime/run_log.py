@@ -181,11 +181,13 @@ class RunLogs:
         stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
         state.apply(record, stored)
-        return self.admission_of(task), stored, state
+        return self._kept_as(state.task_digest), stored, state
 
     def admission_of(self, task: TaskRecord) -> bytes:
         """What the store keeps of a task to know it again. With a key, no one else can check a guess by it."""
-        digest = admission_digest(task)
+        return self._kept_as(admission_digest(task))
+
+    def _kept_as(self, digest: bytes) -> bytes:
         return self.cipher.blob_name(digest) if self.cipher.encrypts else digest
 
     def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
