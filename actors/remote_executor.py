@@ -100,7 +100,7 @@ class RemoteExecutor:
                 if type(event) is StepReturned:
                     known = run.hosted.block[command.step % run.hosted.width]
                     latest, half = event.cost.seconds, known.seconds * 0.5
-                    known.seconds = latest if latest > half else half  # noqa: FURB136 - `max` takes five times as long
+                    known.seconds = latest if latest > half else half  # noqa: FURB136 - `max` takes eight times as long
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:

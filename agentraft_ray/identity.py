@@ -62,7 +62,7 @@ def digest_of_parts(*parts: bytes) -> bytes:
     """SHA-256 over length-prefixed parts, so that moving a byte from one part to the next changes the digest."""
     state = sha256()
     for part in parts:
-        state.update(len(part).to_bytes(8))
+        state.update(len(part).to_bytes(8, "big"))
         state.update(part)
     return state.digest()
 

@@ -283,7 +283,7 @@ local function take_keys(count)
   return next_key - count
 end
 
--- Of an append that does not simply go on with an open log: its answer, or nil if it may be written all the same.
+-- The answer to an append that does not simply continue an open log; nil if it may be written all the same.
 local function refusal(at, m, wide, leased, token, expected, position, append_id, head)
   if m.err then return failed(m.err, KEYS[at]) end
   local owner = m[1]

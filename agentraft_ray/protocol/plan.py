@@ -122,7 +122,7 @@ class Plan:
     """A `PlanSpec` with its graph. Steps are positions from 0 to `size` - 1. Runs of one pipeline share one plan.
 
     `fingerprint` = digest over the names, edges, goals, schemas, versions and verifiers of the steps; never over code, nor over how a run
-    waits. `roots` = the steps without parents. `standards` = (`goal`, `judged_by`) of each step of the block.
+    waits. `roots` = the steps without parents. `standards` = `goal` and `judged_by` of each step of the block, under this plan's verifier.
     """
 
     def __init__(self, spec: PlanSpec) -> None:
@@ -139,9 +139,8 @@ class Plan:
         self._index = {step.name: k for k, step in enumerate(spec.block)}
         self._children = _invert(spec.block)
         self._scopes = tuple(f"{spec.name}/{step.name}" for step in spec.block)
-        self._goals = tuple(digest(step.goal.encode()) for step in spec.block)
-        self._judged_by = self._judged_by_verifier(spec.policies.verifier)
-        self.standards = tuple(zip(self._goals, self._judged_by, strict=True))
+        goals = [digest(step.goal.encode()) for step in spec.block]
+        self.standards = tuple(zip(goals, self._judged_by_verifier(spec.policies.verifier), strict=True))
         self._judged_before: dict[str, tuple[bytes, ...]] = {}
 
     def within(self, budget: BudgetSpec) -> Plan:
@@ -161,13 +160,11 @@ class Plan:
 
     def goal(self, index: int) -> bytes:
         """Digest of the goal that outputs of this step are judged by."""
-        return self._goals[index % self.width]
+        return self.standards[index % self.width][0]
 
-    def judged_by(self, index: int, verifier: str | None = None) -> bytes:
-        """Digest of the policy that its verdicts are made under: verifiers, criticality, output schema. With `verifier` as the identity of
-        the pipeline's, where that was another one."""
-        if verifier is None:
-            return self._judged_by[index % self.width]
+    def judged_by(self, index: int, verifier: str) -> bytes:
+        """Digest of the policy that its verdicts are made under: verifiers, criticality, output schema. `verifier` = the identity of the
+        pipeline's."""
         if verifier not in self._judged_before:
             self._judged_before[verifier] = self._judged_by_verifier(verifier)
         return self._judged_before[verifier][index % self.width]

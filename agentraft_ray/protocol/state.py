@@ -133,7 +133,7 @@ class StepHistory:
 T = TypeVar("T")
 
 _COMMITTED = 1
-_DIGEST = struct.Struct("32s")  # slices of a bytearray take several times as long
+_DIGEST = struct.Struct("32s")  # slices of a bytearray take over twice as long
 REOPENED = (Wait("drained"),)
 """What a run waits for that is to be tried again: a new owner."""
 _Origin = tuple[tuple[int, ...], bytes, bytes, bytes]
@@ -437,7 +437,7 @@ class RunState:
         if certificate.kind != "pass" or spec.needs_approval or spec.approve_before:
             self._check_approval(certificate, spec)
         if self.is_straight:
-            self.charged = self.cost = self.cost + record.cost
+            self.charged = self.cost = record.cost if self.cost is FREE else self.cost + record.cost
         else:
             self._settle(step, certificate.attempt, record.cost)
             self._forget_attempts(step)
