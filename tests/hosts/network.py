@@ -129,6 +129,8 @@ class Host:
         if self._first is not None:
             self._network.unplug(self.port)
             self._first.kill()
+            for process in self._spawned:  # nsenter stops itself when its command is stopped, and does not go on with it
+                process.send_signal(signal.SIGCONT)
             for process in (self._first, *self._spawned):
                 process.wait()
             self._first, self._pid, self._spawned = None, 0, []

@@ -1,0 +1,34 @@
+"""The hosts that campaigns are made of."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.hosts.network import Network, missing
+
+
+def test_a_host_that_was_stopped_once_can_be_powered_off(tmp_path: Path) -> None:
+    if why := missing():
+        pytest.skip(why)
+    with Network(tmp_path, ["node"], shared=[], env={"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}) as network:
+        host = network.hosts["node"]
+        host.power_on()
+        host.spawn("service", "sleep", "600")
+        while "sleep 600 " not in host.processes().values():
+            time.sleep(0.01)
+        host.signal(signal.SIGSTOP)
+        time.sleep(0.2)
+        host.signal(signal.SIGCONT)
+        ending = threading.Thread(target=host.power_off, daemon=True)
+        ending.start()
+        ending.join(10)
+        has_ended = not ending.is_alive()
+        for process in host._spawned:  # or a failure would hang this test
+            process.kill()
+        ending.join()
+    assert has_ended
