@@ -218,6 +218,17 @@ def _instant_verdict(
     return checked if verdict is given else None if verdict is None else hosted.checked(verdict)
 
 
+def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudged | None:
+    """The output of a step with its verdict, where rules give one at once. A trace shows the `Verify` that this would save."""
+    if run.trace is not None or not run.machine.takes_verdict_with(event.call):
+        return None
+    verdict = _instant_verdict(run, step, 0, event.data, _NOTHING_NEAR, run.machine.policies.verifier_timeout_s)
+    if verdict is None:
+        run.needs_verifier = event.data
+        return None
+    return StepJudged(event.call, event.data, event.cost, _counted(run.hosted, step, verdict))
+
+
 def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
     """The instant verdicts about the speculative outputs that were made from `data`, up to the first one that does not pass."""
     near: dict[int, bytes] = {}
@@ -354,24 +365,18 @@ class Scheduler(Generic[R]):
         what they cost."""
         if run.is_gone:
             return
-        hosted, machine = run.hosted, run.machine
-        known = hosted.block[step % hosted.width]
+        known = run.hosted.block[step % run.hosted.width]
         try:
-            if type(event) is StepReturned:
+            if type(event) is StepReturned or type(event) is SpeculationReturned:
                 known.has_returned = True
-                if run.trace is None and machine.takes_verdict_with(event.call):  # a trace shows the `Verify` that this saves
-                    verdict = _instant_verdict(run, step, 0, event.data, _NOTHING_NEAR, machine.policies.verifier_timeout_s)
-                    if verdict is not None:
-                        self._verdicts.append((run, StepJudged(event.call, event.data, event.cost, _counted(hosted, step, verdict))))
-                        return
-                    run.needs_verifier = event.data
-            elif type(event) is SpeculationReturned:
-                known.has_returned = True
+                if type(event) is StepReturned and (judged := _judged_at_once(run, step, event)) is not None:
+                    self._verdicts.append((run, judged))
+                    return
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
                 event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
-            machine.feed(event, self.clock())
+            run.machine.feed(event, self.clock())
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
         self._due[run] = None

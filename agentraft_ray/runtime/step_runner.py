@@ -54,7 +54,7 @@ _log = logging.getLogger("agentraft_ray")
 
 
 class StepHost(Protocol):
-    """Who waits for one attempt."""
+    """What a running step needs of the executor or worker that started it."""
 
     def recorder(self) -> Recorder:
         """The way to the owner of the run, for inner calls."""
@@ -122,7 +122,7 @@ class RunningStep:
     async def run(self) -> StepReturned | StepRaised:
         """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
 
-        The host checks the time-out of an async function, by `left_s`; that of a sync one stops it from here.
+        The host checks the time-out of an async function, by `left_s`. For a sync one, a timer set here calls the host's `stop`.
         """
         ctx, timer = self._ctx, None
         self._loop = asyncio.get_running_loop()

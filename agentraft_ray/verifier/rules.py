@@ -162,7 +162,7 @@ def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> str
 
 
 def _excuse(text: str) -> re.Match[str] | None:
-    """To ignore case takes half as long again as to lower it, which is the same only in ASCII: ``"İ".lower()`` is two characters."""
+    """Match `_EXCUSE` in any case. Lower-casing is quicker, but equivalent only for ASCII: ``"İ".lower()`` is two characters."""
     return _EXCUSE.match(text.lower()) if text.isascii() else _EXCUSE_IN_ANY_CASE.match(text)
 
 
