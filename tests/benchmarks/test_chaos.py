@@ -36,6 +36,7 @@ from benchmarks.chaos.work import (
     note,
     read_all,
 )
+from tests.hosts import campaign as hosts
 
 _KINDS = {"coordinator", "worker", "verifier", "store", "breaker", "server", "stall", "zombie", "flush"}
 
@@ -265,3 +266,29 @@ def test_an_attempt_that_one_process_runs_twice_is_found() -> None:
     first = Line(BEGAN, "run-1", "join", 0, 0, "key", 7, 1.0)
     assert twice_in_one_process([first, first._replace(pid=8)]) == []
     assert "join, lineage 0, attempt 0, ran 2 times" in twice_in_one_process([first, first])[0]
+
+
+# --- after a failover ------------------------------------------------------------------------------------------------------
+
+
+def _after_failover(case: Case, *, began_before: bool = False) -> hosts.Findings:
+    """The findings about a run that was at work while the replica got no writes."""
+    first = case.lines[0]
+    times = [line.at for line in case.lines]
+    found = hosts.Findings()
+    found.add(replace(case, lines=[*case.lines, *[first._replace(at=first.at - 60)] * began_before]), (min(times), max(times) + 1))
+    return found
+
+
+def test_a_run_may_have_no_log_only_if_it_began_and_ended_within_the_lost_writes(good: Case) -> None:
+    gone = replace(good, records=[])
+    assert _after_failover(gone) == hosts.Findings(shortened=1, gone=1)
+    assert _after_failover(gone, began_before=True).stuck
+    assert _after_failover(replace(gone, reported="")).stuck
+
+
+def test_a_log_that_lost_its_tail_must_still_end_and_have_verdicts(good: Case) -> None:
+    assert _after_failover(good) == hosts.Findings(shortened=1)
+    assert _after_failover(replace(good, records=good.records[:-1])).stuck
+    unjudged = replace(good, lines=[line for line in good.lines if line.kind != JUDGED])
+    assert _kinds(_after_failover(unjudged).audited) == {"unverified commits"}

@@ -27,7 +27,7 @@ import redis
 
 from agentraft_ray.checkpoint.embedded import find_server, settings
 from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted
-from benchmarks.chaos.campaign import Audited, Runs, audit, cases
+from benchmarks.chaos.campaign import Audited, Case, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing
 from tests.lean_ray import lean_ray
@@ -39,6 +39,8 @@ JOB = "campaign"
 AT_A_TIME = 8
 _UP_S = 240  # until the first run ends
 _ON_S = 90  # until runs end again after a fault
+_LAG_BEFORE_S = 1  # the commit of a step that ended so long before a replica was cut off may be lost, too
+_SPARED_BY_FAILOVER = ("doubled commits", "unverified commits", "wrong outputs")  # what no log may have, however much it has lost
 
 # Ray needs 65 s to see that a host is gone; with these settings, 9 s.
 _HEALTH_CHECKS = {"RAY_health_check_period_ms": "1000", "RAY_health_check_timeout_ms": "2000", "RAY_health_check_failure_threshold": "3"}
@@ -54,11 +56,32 @@ _TLS = {
 
 @dataclass
 class Findings:
-    """`stood_still_s` = the longest time without a commit since each fault began, until the next one. `stuck` = what did not go on."""
+    """`stood_still_s` = the longest time without a commit since each fault began, until the next one. `stuck` = what did not go on.
+
+    `shortened` = runs that were at work while the replica got no writes; `gone` = those of them that began and ended in that time.
+    """
 
     audited: Audited = field(default_factory=Audited)
     stood_still_s: dict[str, float] = field(default_factory=dict)
     stuck: list[str] = field(default_factory=list)
+    shortened: int = 0
+    gone: int = 0
+
+    def add(self, case: Case, lag: tuple[float, float]) -> None:
+        """Judge a run. `lag` = from when to when the replica that became the primary got no writes, seconds since the epoch."""
+        in_lag = [lag[0] - _LAG_BEFORE_S < line.at < lag[1] for line in case.lines]
+        if not any(in_lag):
+            audit([case], self.audited)
+            return
+        self.shortened += 1
+        if not case.records and case.reported and all(in_lag):
+            self.gone += 1
+        elif not case.records or not isinstance(case.records[-1][0], RunFinished | RunParked) or not case.reported:
+            self.stuck.append(f"{case.run}: it has neither ended nor does it wait since the failover; told: {case.reported!r}")
+        else:
+            violations = audit([case]).violations
+            for kind in _SPARED_BY_FAILOVER:
+                self.audited.violations[kind] += violations[kind]
 
 
 class Campaign:
@@ -264,13 +287,8 @@ class Campaign:
 
     async def _audit(self, runs: Runs, tally: list[Line]) -> None:
         commits = []
-        since, until = self._lag
-        shortened = {line.run for line in tally if since - 1 < line.at < until}  # logs that the replica may have had in part
         async for case in cases(f"unix://{self.store.files}/data/socket", runs, tally):
-            if case.run not in shortened:
-                audit([case], self.found.audited)
-            elif not case.records or not isinstance(case.records[-1][0], RunFinished | RunParked) or not case.reported:
-                self.found.stuck.append(f"{case.run}: it has neither ended nor does it wait since the failover; told: {case.reported!r}")
+            self.found.add(case, self._lag)
             commits += [record.at for record, _ in case.records if isinstance(record, StepCommitted)]
         commits.sort()
         for (name, began), (_, end) in pairwise([*self._faults, ("", time.time())]):
@@ -320,6 +338,8 @@ def main() -> int:
         print(f"{name}: at most {seconds:.1f} s without a commit")
     audited = found.audited
     print(f"{audited.runs:,} runs, {audited.commits:,} commits, {audited.executions:,} executions, {audited.found} violations")
+    if found.shortened:
+        print(f"{found.shortened} more were at work while the replica got no writes; {found.gone} began and ended then, and have no log")
     problems = [*found.stuck, *(text for texts in audited.violations.values() for text in texts)]
     print("\n".join(f"NOT AS IT MUST BE: {one}" for one in problems[:20]))
     if problems:
