@@ -46,7 +46,7 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "StepHistory", "fold"]
+__all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "StepHistory", "digest_of_task", "fold"]
 
 
 FAILURE_HINTS = {
@@ -151,6 +151,11 @@ def _grown(known: Set[T], item: T) -> set[T]:
     grown = known if isinstance(known, set) else set(known)
     grown.add(item)
     return grown
+
+
+def digest_of_task(task: TaskRecord) -> bytes:
+    """SHA-256 of a task's goal and inputs. Verdicts are bound to it, and a store recognizes a repeated submission by it."""
+    return digest_of_parts(task.goal.encode(), task.inputs)
 
 
 class Effect(NamedTuple):
@@ -385,7 +390,7 @@ class RunState:
             self._refuse("the fingerprint is not that of the plan")
         self.plan = plan_of(record.plan)
         self.task = record.task
-        self.task_digest = digest_of_parts(record.task.goal.encode(), record.task.inputs)
+        self.task_digest = digest_of_task(record.task)
         self.admitted_at = record.at
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers

@@ -40,7 +40,7 @@ from agentraft_ray.protocol.records import (
     decode_record,
     encode_record,
 )
-from agentraft_ray.protocol.state import RunState
+from agentraft_ray.protocol.state import RunState, digest_of_task
 from agentraft_ray.runtime.outputs import TASK_INPUTS
 from agentraft_ray.telemetry.tracing import Tracing, current_trace, tracing
 
@@ -64,13 +64,8 @@ __all__ = [
 _READ_RECORDS_MAX = 5_000
 
 
-def admission_digest(task: TaskRecord) -> bytes:
-    """What must be equal for a second submission under one run id to mean the first: the task. It outlives the log of the run."""
-    return digest_of_parts(task.goal.encode(), task.inputs)
-
-
 def _first_admission_digest(task: TaskRecord, plan: Plan) -> bytes:
-    """The same as stores had it at first."""
+    """What stores kept at first in place of `digest_of_task`."""
     return digest_of_parts(task.goal.encode(), task.inputs, first_fingerprint_of(plan.spec))
 
 
@@ -185,7 +180,7 @@ class RunLogs:
 
     def admission_of(self, task: TaskRecord) -> bytes:
         """What the store keeps of a task to know it again. With a key, no one else can check a guess by it."""
-        return self._kept_as(admission_digest(task))
+        return self._kept_as(digest_of_task(task))
 
     def _kept_as(self, digest: bytes) -> bytes:
         return self.cipher.blob_name(digest) if self.cipher.encrypts else digest
@@ -200,7 +195,7 @@ class RunLogs:
     async def refuse_another(self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta) -> None:
         """Check that the stored run `meta` is the one that was to be admitted. A finished run is, whatever pipeline it had: its log
         answers. Raises RunIdConflict, RunExpired, StoreError, LogCorrupted for a log under another key."""
-        is_same_task = self._is_admitted_as(meta, admission_digest(task))
+        is_same_task = self._is_admitted_as(meta, digest_of_task(task))
         if meta.expired:
             if is_same_task or self._is_admitted_as(meta, _first_admission_digest(task, plan)):
                 raise RunExpired(
