@@ -195,7 +195,7 @@ class ControlledActor:
         self.at_work()
         if self._lines is None:
             self._lines = LineServer(self)
-        return encode(await self._lines.elsewhere(_own_address()) if elsewhere else await self._lines.here())
+        return encode(await self._lines.elsewhere(_own_address(), self.incarnation) if elsewhere else await self._lines.here())
 
     def on_work_loop(self, call: Callable[[], object]) -> None:
         """Schedule `call` on the work loop, from any thread; does nothing if there is no work loop yet."""

@@ -4,7 +4,8 @@ Ray starts the processes, finds them by name, and supplies their addresses (`Con
 that only its owner may open. To another machine it is TCP with a key that was handed over through Ray for this one connection: both
 sides prove that they have it, and every frame carries a number and a MAC. Where Ray uses TLS, so does the line.
 
-A broken connection means a lost peer; its messages have no other way. No pickled code travels here.
+A broken connection means a lost peer; its messages have no other way. A lost machine closes no connections, so a silent line to another
+machine asks Ray whether its peer is busy or gone. No pickled code travels here.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ import tempfile
 import time
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
 from typing import Any, Protocol
 
 import msgspec
 
+from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.private_files import private_folder
 
@@ -47,9 +49,12 @@ class Peer(Protocol):
         """What `method` returns. Raises PeerLost."""
 
 
+Ping = Callable[[], Awaitable[bytes]]
+"""Returns an encoded `Pong`, or raises as `Peer.call` does."""
+
 _log = logging.getLogger("agentraft_ray")
 
-VERSION = 1
+VERSION = 2
 """Of what is said on a line. A peer with another one is named and not used."""
 
 FRAME_BYTES_MAX = 1024 * 1024 * 1024
@@ -61,6 +66,7 @@ _KEYS_MAX = 1_024
 _KEY_S_MAX = 60.0  # an unused key expires after this
 _COMPLAINTS_EVERY_S = 10.0
 _SILENCE_MS_MAX = 30_000  # TCP closes a connection whose peer has not acknowledged anything for so long
+_QUIET_S = 3.0  # without any answer to open calls; a long poll is answered after 2 s
 
 _HEAD = struct.Struct("!I")
 _NUMBER = struct.Struct("!Q")
@@ -69,7 +75,8 @@ _decoder = msgspec.msgpack.Decoder(list[Any])
 
 
 class LineAddress(msgspec.Struct, frozen=True, array_like=True):
-    """The address of an actor: `path` on its own machine, or `host` and `port`, where `key` opens one connection."""
+    """The address of an actor: `path` on its own machine, or `host` and `port`, where `key` opens one connection to the
+    process with this `incarnation`."""
 
     version: int
     path: str = ""
@@ -77,6 +84,7 @@ class LineAddress(msgspec.Struct, frozen=True, array_like=True):
     port: int = 0
     key_id: bytes = b""
     key: bytes = b""
+    incarnation: str = ""
 
     @property
     def is_here(self) -> bool:
@@ -179,7 +187,7 @@ class LineServer:
             self._path = path
         return LineAddress(VERSION, self._path)
 
-    async def elsewhere(self, host: str) -> LineAddress:
+    async def elsewhere(self, host: str, incarnation: str = "") -> LineAddress:
         """An address for one connection from another machine; `host` = the address of this one that others reach."""
         async with self._opening:
             await self._open_port(host)
@@ -189,7 +197,7 @@ class LineServer:
             del self._keys[next(iter(self._keys))]
         key_id, key = secrets.token_bytes(16), secrets.token_bytes(32)
         self._keys[key_id] = key, now + _KEY_S_MAX
-        return LineAddress(VERSION, "", host, self._port, key_id, key)
+        return LineAddress(VERSION, "", host, self._port, key_id, key, incarnation)
 
     async def _open_port(self, host: str) -> None:
         if not self._port:
@@ -301,11 +309,14 @@ class _Serving(_Frames):
 
 
 class Line(_Frames):
-    """The caller's end of a line."""
+    """The caller's end of a line to the process `incarnation` of an actor. `ping` reaches the actor by another way."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, incarnation: str = "", ping: Ping | None = None) -> None:
         super().__init__()
         self.name = name
+        self._incarnation = incarnation
+        self._ping = ping
+        self._watch: asyncio.Task[None] | None = None
         self.is_lost = False
         self._open: dict[int, asyncio.Future[Any]] = {}
         self._last = 0
@@ -321,7 +332,23 @@ class Line(_Frames):
         number = self._last = self._last + 1
         self._open[number] = answer
         self.send((number, method, args))
+        if self._ping is not None and (self._watch is None or self._watch.done()):
+            self._watch = asyncio.get_running_loop().create_task(self._watch_silence(self._ping))
         return answer
+
+    async def _watch_silence(self, ping: Ping) -> None:
+        """Ping a peer that answers no call. TCP alone waits too long for one that is gone, and gives up on one too busy to read."""
+        while self._open:
+            received, lag_s = self._received, 0.0
+            await asyncio.sleep(_QUIET_S)
+            if self._received == received and not all(answer.done() for answer in self._open.values()):
+                pong = await _pong_of(ping)
+                if pong is not None and pong.incarnation == self._incarnation:
+                    lag_s = pong.lag_s
+                elif self._received == received:  # else the line has recovered meanwhile
+                    self.transport.abort()
+                    return
+            _limit_silence(self.transport, 0 if lag_s > _QUIET_S else _SILENCE_MS_MAX)
 
     async def prove(self, address: LineAddress) -> None:
         """Prove that we have the key of an address, and check that the peer has it. Raises ConnectionError."""
@@ -356,6 +383,8 @@ class Line(_Frames):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.is_lost = True
+        if self._watch is not None:
+            self._watch.cancel()
         waiting, self._open = self._open, {}
         for answer in waiting.values():
             if not answer.done():
@@ -402,8 +431,11 @@ class LinePeer(ABC):
         """Call a method without the line. Raises as `call` does."""
 
 
-async def connect(name: str, address: LineAddress) -> Line:
-    """A line to the actor `name`. Raises OSError if nothing listens there, PeerLost for a peer that speaks another version."""
+async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> Line:
+    """A line to the actor `name`; one to another machine uses `ping` while it is silent.
+
+    Raises OSError if nothing listens there, PeerLost for a peer that speaks another version.
+    """
     if address.version != VERSION:
         raise PeerLost(f"actor {name} speaks version {address.version}, this process {VERSION}: run one release", peer=name)
     loop = asyncio.get_running_loop()
@@ -411,7 +443,8 @@ async def connect(name: str, address: LineAddress) -> Line:
         if address.path:
             _, line = await loop.create_unix_connection(lambda: Line(name), address.path)
         else:
-            _, line = await loop.create_connection(lambda: Line(name), address.host, address.port, ssl=_tls(is_server=False))
+            make = lambda: Line(name, address.incarnation, ping)  # noqa: E731
+            _, line = await loop.create_connection(make, address.host, address.port, ssl=_tls(is_server=False))
             _prepare(line.transport)
             await line.prove(address)
         line.guard = _closing(line)
@@ -428,14 +461,30 @@ async def _closing(line: Line) -> AsyncGenerator[None, None]:
         await asyncio.sleep(0)  # the transport closes in the next round of the loop
 
 
+async def _pong_of(ping: Ping) -> Pong | None:
+    """The answer to a ping; None for an actor that is gone."""
+    try:
+        pong: Pong = decode(await ping(), Pong)
+    except AgentRaftError:
+        return None
+    return pong
+
+
 def _prepare(transport: Any) -> None:
     """Send small messages at once, and notice a lost machine."""
     found = transport.get_extra_info("socket")
     if found is not None:
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in ((socket.TCP_KEEPIDLE, 5), (socket.TCP_KEEPINTVL, 5), (socket.TCP_USER_TIMEOUT, _SILENCE_MS_MAX)):
-            found.setsockopt(socket.IPPROTO_TCP, option, value)
+        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
+            found.setsockopt(socket.IPPROTO_TCP, option, 5)
+        _limit_silence(transport, _SILENCE_MS_MAX)
+
+
+def _limit_silence(transport: Any, limit_ms: int) -> None:
+    """Have TCP close the connection when the peer accepts nothing for so long; 0 leaves that to the system."""
+    if not transport.is_closing():
+        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
 
 
 def _tls(*, is_server: bool) -> ssl.SSLContext | None:

@@ -54,7 +54,7 @@ class RayPeer(LinePeer):
             address: LineAddress = decode(await self._ask_process("listen", False), LineAddress)
             if not address.is_here:
                 address = decode(await self._ask_process("listen", True), LineAddress)
-            return await connect(self.name, address)
+            return await connect(self.name, address, lambda: self._ask_process("ping"))
         except (OSError, TimeoutError) as error:
             self._handle = None
             raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import struct
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import msgspec
@@ -13,6 +14,7 @@ import pytest
 
 from agentraft_ray.actors.rpc import lines
 from agentraft_ray.actors.rpc.lines import Line, LineAddress, LineServer, PeerLost, connect
+from agentraft_ray.actors.rpc.messages import Pong, encode
 from agentraft_ray.errors import AgentRaftError
 
 
@@ -83,6 +85,110 @@ async def test_a_peer_of_another_version_is_named_and_not_used(server: LineServe
     address = msgspec.structs.replace(await server.here(), version=99)
     with pytest.raises(PeerLost, match="speaks version 99"):
         await connect("actor", address)
+
+
+# --- silence -----------------------------------------------------------------------------------------------------------------
+
+
+class Pings:
+    """Stands in for Ray: `pongs` has the answers to the next pings, or the errors that they raise."""
+
+    def __init__(self, *pongs: Pong | PeerLost) -> None:
+        self.asked = 0
+        self.pongs: asyncio.Queue[Pong | PeerLost] = asyncio.Queue()
+        for pong in pongs:
+            self.pongs.put_nowait(pong)
+
+    async def ping(self) -> bytes:
+        self.asked += 1
+        pong = await self.pongs.get()
+        self.pongs.task_done()
+        if isinstance(pong, PeerLost):
+            raise pong
+        return encode(pong)
+
+
+ALIVE, BLOCKED, RESTARTED = Pong("first", 1, 0.0), Pong("first", 1, 60.0), Pong("second", 2, 0.0)
+
+
+@pytest.fixture
+async def pinged(server: LineServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Callable[[Pings], Awaitable[Line]]]:
+    """Makes lines to the process "first" on another machine."""
+    monkeypatch.setattr(lines, "_QUIET_S", 0.01)
+    made: list[Line] = []
+
+    async def make(pings: Pings) -> Line:
+        made.append(await connect("actor", await server.elsewhere("127.0.0.1", "first"), pings.ping))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.close()
+
+
+@pytest.mark.parametrize("last", [RESTARTED, PeerLost("it is restarting")], ids=["restarted", "dead"])
+async def test_a_silent_line_breaks_as_soon_as_its_process_is_known_to_be_gone(pinged: Any, last: Pong | PeerLost) -> None:
+    pings = Pings(ALIVE, BLOCKED, last)
+    line = await pinged(pings)
+    with pytest.raises(PeerLost, match="is broken"):
+        await asyncio.wait_for(line.call("wait", ()), 10)
+    assert pings.asked == 3
+
+
+async def test_a_silent_line_holds_while_its_process_is_stopped(server: LineServer, pinged: Any) -> None:
+    pings = Pings()
+    waiting = (await pinged(pings)).call("wait", ())
+    await asyncio.sleep(0.1)
+    server._actor.gate.set()
+    assert await waiting == "done"
+    assert pings.asked <= 1
+
+
+async def test_a_line_that_speaks_again_outlives_a_failed_ping(server: LineServer, pinged: Any) -> None:
+    pings = Pings()
+    line = await pinged(pings)
+    waiting = line.call("wait", ())
+    while not pings.asked:
+        await asyncio.sleep(0.01)
+    server._actor.gate.set()
+    await waiting
+    pings.pongs.put_nowait(PeerLost("it was cut off"))
+    await asyncio.wait_for(line._watch, 10)
+    assert await line.call("echo", (1,)) == [1]
+
+
+async def test_calls_that_were_given_up_cause_no_pings(pinged: Any) -> None:
+    pings = Pings()
+    (await pinged(pings)).call("wait", ()).cancel()
+    await asyncio.sleep(0.1)
+    assert not pings.asked  # the program may have left Ray
+
+
+async def test_a_line_holds_while_its_peer_is_too_busy_to_read(server: LineServer, pinged: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "_SILENCE_MS_MAX", 300)
+    ends: list[Any] = []
+    serve = server.serve
+    monkeypatch.setattr(server, "serve", lambda end, *call: (ends.append(end.transport), serve(end, *call)))
+    pings = Pings()
+    line = await pinged(pings)
+    waiting = line.call("wait", ())
+    while not ends:
+        await asyncio.sleep(0.01)
+    pings.pongs.put_nowait(BLOCKED)
+    pings.pongs.put_nowait(BLOCKED)
+    await asyncio.wait_for(pings.pongs.join(), 10)
+    ends[0].pause_reading()
+    large = line.call("missing", (b"x" * 10_000_000,))
+    await asyncio.sleep(1.5)
+    ends[0].resume_reading()
+    with pytest.raises(AgentRaftError, match="has no method"):
+        await large
+    server._actor.gate.set()
+    assert await waiting == "done"
+
+    pings.pongs.put_nowait(ALIVE)
+    await asyncio.wait_for(line._watch, 10)  # no call is open, so there are no more pings
+    assert line.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 300
 
 
 # --- strangers ---------------------------------------------------------------------------------------------------------------
