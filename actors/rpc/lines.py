@@ -58,12 +58,14 @@ VERSION = 2
 """Of what is said on a line. A peer with another one is named and not used."""
 
 FRAME_BYTES_MAX = 1024 * 1024 * 1024
-_HANDSHAKE_S = 5.0
+_CONNECT_S = 5.0
+_HANDSHAKE_S = 5.0  # for a stranger's proof
+_HANDSHAKE_TICKS = 10  # that time is counted in ticks, so that a step which blocks the loop uses up only one
 _GREETING_BYTES = 48  # id of the key, nonce
 _PROOF_BYTES = 32
 _STRANGERS_MAX = 64  # connections that have not proved anything yet
 _KEYS_MAX = 1_024
-_KEY_S_MAX = 60.0  # an unused key expires after this
+_KEY_S_MAX = 600.0  # an unused key expires after this; steps may block a worker for minutes
 _COMPLAINTS_EVERY_S = 10.0
 _SILENCE_MS_MAX = 30_000  # TCP closes a connection whose peer has not acknowledged anything for so long
 _QUIET_S = 3.0  # without any answer to open calls; a long poll is answered after 2 s
@@ -262,7 +264,7 @@ class _Serving(_Frames):
             return
         _prepare(transport)
         self._size_max = _GREETING_BYTES
-        self._deadline = asyncio.get_running_loop().call_later(_HANDSHAKE_S, self.refuse, "silence")
+        self._count_down(_HANDSHAKE_TICKS)
         if not self._server.admit_stranger():
             self.refuse("too many connections without a proof")
 
@@ -285,6 +287,12 @@ class _Serving(_Frames):
             self.secure(self._key, self._nonces, is_server=True)
         else:
             self.refuse("a wrong key")
+
+    def _count_down(self, ticks: int) -> None:
+        if ticks:
+            self._deadline = asyncio.get_running_loop().call_later(_HANDSHAKE_S / _HANDSHAKE_TICKS, self._count_down, ticks - 1)
+        else:
+            self.refuse("silence")
 
     def _greet(self, frame: bytes) -> None:
         self._key = self._server.take_key(frame[:16])
@@ -352,6 +360,8 @@ class Line(_Frames):
 
     async def prove(self, address: LineAddress) -> None:
         """Prove that we have the key of an address, and check that the peer has it. Raises ConnectionError."""
+        if self.is_lost:
+            raise ConnectionError("the peer has closed the connection")
         own = secrets.token_bytes(_PROOF_BYTES)
         self._proving = asyncio.get_running_loop().create_future()
         self.send_frame(address.key_id + own)
@@ -439,17 +449,31 @@ async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> 
     if address.version != VERSION:
         raise PeerLost(f"actor {name} speaks version {address.version}, this process {VERSION}: run one release", peer=name)
     loop = asyncio.get_running_loop()
-    async with asyncio.timeout(_HANDSHAKE_S):
+    async with asyncio.timeout(_CONNECT_S):
         if address.path:
             _, line = await loop.create_unix_connection(lambda: Line(name), address.path)
         else:
-            make = lambda: Line(name, address.incarnation, ping)  # noqa: E731
-            _, line = await loop.create_connection(make, address.host, address.port, ssl=_tls(is_server=False))
-            _prepare(line.transport)
+            _, line = await loop.create_connection(lambda: Line(name, address.incarnation, ping), address.host, address.port)
+    if not address.path:
+        await _shake_hands(line, address)
+    line.guard = _closing(line)
+    await anext(line.guard)
+    return line
+
+
+async def _shake_hands(line: Line, address: LineAddress) -> None:
+    """TLS and the proofs. They need the peer's work loop, so a busy peer is waited for; TCP notices a lost machine."""
+    transport = line.transport
+    try:
+        _prepare(transport)
+        _limit_silence(transport, _SILENCE_MS_MAX)
+        async with asyncio.timeout(_KEY_S_MAX):
+            if (tls := _tls(is_server=False)) is not None:
+                line.transport = await asyncio.get_running_loop().start_tls(transport, line, tls) or transport  # None if it is lost
             await line.prove(address)
-        line.guard = _closing(line)
-        await anext(line.guard)
-        return line
+    except BaseException:
+        transport.abort()
+        raise
 
 
 async def _closing(line: Line) -> AsyncGenerator[None, None]:
@@ -478,7 +502,6 @@ def _prepare(transport: Any) -> None:
         found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):
             found.setsockopt(socket.IPPROTO_TCP, option, 5)
-        _limit_silence(transport, _SILENCE_MS_MAX)
 
 
 def _limit_silence(transport: Any, limit_ms: int) -> None:

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import socket
 import struct
+import subprocess
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -16,6 +20,7 @@ from agentraft_ray.actors.rpc import lines
 from agentraft_ray.actors.rpc.lines import Line, LineAddress, LineServer, PeerLost, connect
 from agentraft_ray.actors.rpc.messages import Pong, encode
 from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.runtime.threads import EventLoopThread
 
 
 class Actor:
@@ -189,6 +194,72 @@ async def test_a_line_holds_while_its_peer_is_too_busy_to_read(server: LineServe
     pings.pongs.put_nowait(ALIVE)
     await asyncio.wait_for(line._watch, 10)  # no call is open, so there are no more pings
     assert line.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 300
+
+
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+async def test_a_peer_whose_loop_is_blocked_again_and_again_can_be_reached(
+    tls: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    if tls:
+        use_tls(monkeypatch, tmp_path)
+    monkeypatch.setattr(lines, "_HANDSHAKE_S", 0.2)
+    server, thread = LineServer(Actor()), EventLoopThread("blocked")
+
+    async def block() -> None:
+        while True:
+            time.sleep(0.25)
+            await asyncio.sleep(0)
+
+    async def close() -> None:
+        server._servers[0].close()
+
+    address = await thread.wait(server.elsewhere("127.0.0.1"))
+    blocking = thread.start(block())
+    try:
+        line = await connect("actor", address)
+        assert await line.call("echo", (1,)) == [1]
+        assert (line.transport.get_extra_info("ssl_object") is not None) is tls
+        line.close()
+    finally:
+        blocking.cancel()
+        await asyncio.sleep(0.3)  # its end of the line closes
+        await thread.wait(close())
+        thread.stop()
+
+
+def use_tls(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+    if shutil.which("openssl") is None:
+        pytest.skip("openssl is not installed")
+    words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=ray -keyout key.pem -out cert.pem"
+    subprocess.run(["openssl", *words.split()], cwd=directory, check=True, capture_output=True)
+    monkeypatch.setenv("RAY_USE_TLS", "1")
+    for name, file in (("SERVER_CERT", "cert.pem"), ("CA_CERT", "cert.pem"), ("SERVER_KEY", "key.pem")):
+        monkeypatch.setenv(f"RAY_TLS_{name}", str(directory / file))
+
+
+async def test_a_connection_that_is_given_up_during_its_proof_is_closed() -> None:
+    ends: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+    async with await asyncio.start_server(lambda *end: ends.put_nowait(end), "127.0.0.1") as mute:
+        address = LineAddress(lines.VERSION, "", *mute.sockets[0].getsockname(), b"i" * 16, b"k" * 32)
+        connecting = asyncio.ensure_future(connect("actor", address))
+        reader, writer = await ends.get()
+        await reader.readexactly(4 + 48)
+        connecting.cancel()
+        assert await asyncio.wait_for(reader.read(), 5) == b""
+        writer.close()
+
+
+async def test_an_answer_waits_for_a_caller_that_is_too_busy_to_read(server: LineServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "_SILENCE_MS_MAX", 300)
+    monkeypatch.setitem(server._methods, "large", lambda: asyncio.sleep(0, b"x" * 10_000_000))
+    line = await connect("actor", await server.elsewhere("127.0.0.1"))
+    lines._limit_silence(line.transport, 0)
+    line.transport.pause_reading()
+    large = line.call("large", ())
+    await asyncio.sleep(1.5)
+    line.transport.resume_reading()
+    assert len(await large) == 10_000_000
+    line.close()
 
 
 # --- strangers ---------------------------------------------------------------------------------------------------------------
