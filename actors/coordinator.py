@@ -222,7 +222,7 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         try:
             hosted = await self.pipelines.load(definition)
-            loaded = await load_at_workers(hosted, lambda group: self._pool_of(group).peers, self._make_peer, self.timings)
+            loaded = await load_at_workers(hosted, lambda group: self._pool_of(group).actors, self.timings)
             if not loaded.error:  # else no caller gets its identity, and nothing was written
                 await self.pipelines.keep(hosted)
             return encode(loaded)

@@ -190,20 +190,16 @@ class LiveRun(ActiveRun):
         super().__init__(hosted, state, store, cipher, trace, listening=bool(self.listeners))
 
 
-async def load_at_workers(
-    hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
-) -> Loaded:
+async def load_at_workers(hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings) -> Loaded:
     """Load the pipeline on one worker of each of its groups; its identity, or what is wrong. Raises StoreUnavailable."""
     for group in sorted(set(hosted.groups)):
-        loaded = await _load_at_one(group, hosted, workers_of, peer, timings)
+        loaded = await _load_at_one(group, hosted, workers_of, timings)
         if loaded.error:
             return loaded
     return Loaded(hosted.identity)
 
 
-async def _load_at_one(
-    group: str, hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[str]], peer: Callable[[str], Peer], timings: Timings
-) -> Loaded:
+async def _load_at_one(group: str, hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings) -> Loaded:
     """Load a pipeline on the first worker of a group that answers. If all are restarting, wait for one."""
     deadline = time.monotonic() + timings.load_wait_s
     while True:
@@ -211,7 +207,7 @@ async def _load_at_one(
         if not workers:  # its steps wait until there are some
             return Loaded(hosted.identity)
         try:
-            name, loaded = await _first_answer(hosted, [peer(name) for name in workers], timings.stall_s)
+            name, loaded = await _first_answer(hosted, workers, timings.stall_s)
         except PeerLost as lost:
             if time.monotonic() >= deadline:
                 why = f"no worker of group {group!r} answers, so it is unknown whether they can load the pipeline: {lost}"

@@ -102,7 +102,12 @@ class Pool:
     @property
     def peers(self) -> list[str]:
         """The names of the peers, without those that are leaving."""
-        return [peer.name for peer in self._peers if not peer.is_leaving]
+        return [actor.name for actor in self.actors]
+
+    @property
+    def actors(self) -> list[Peer]:
+        """The same peers, to be called over the pool's own connections."""
+        return [peer.actor for peer in self._peers if not peer.is_leaving]
 
     @property
     def waiting(self) -> int:

@@ -25,6 +25,7 @@ _OVER_RAY = frozenset(
         "cancel",
         "configure",
         "describe",
+        "disown",
         "drain",
         "listen",
         "ping",

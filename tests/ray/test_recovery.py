@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import threading
@@ -14,8 +15,9 @@ import pytest
 
 from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
+from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
-from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, executions
+from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
 
 pytestmark = pytest.mark.ray
 
@@ -63,7 +65,6 @@ def pid_of(cluster: Cluster, name: str) -> int:
 
 def commits(cluster: Cluster, tasks: list[Task]) -> dict[tuple[str, str], float]:
     """(run, step) -> when it was committed, from the logs; each of them is there once."""
-    import asyncio
 
     async def read() -> dict[tuple[str, str], float]:
         coordinator = wrap(COUNT_20, cluster=cluster)
@@ -98,6 +99,30 @@ def check(mapping: Mapping, struck_at: float, what: str) -> None:
     ]
     first, last = min(nexts) - struck_at, max(nexts) - struck_at
     print(f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} steps ran that were not committed")
+
+
+def lines_to(pid: int) -> int:
+    """How many connections a process has accepted on its unix socket."""
+    sockets = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()]
+    return sum(words[5] == "03" and "/agentraft-lines-" in words[-1] and f"/{pid}-" in words[-1] for words in sockets)
+
+
+def test_new_pipelines_open_no_more_lines_to_a_worker(hardy: Cluster) -> None:
+    for retries in range(10):
+        assert all(one.success for one in hardy.map(QUICKSTART, [Task("lines")], max_retries=retries))
+    assert 1 <= lines_to(pid_of(hardy, "worker//0")) <= hardy.coordinators
+
+
+def test_a_takeover_needs_no_line_to_a_worker(hardy: Cluster) -> None:
+    """A blocked worker accepts no line, but must get this call. It is repeated every second while a coordinator is away."""
+    pid = pid_of(hardy, "worker//0")
+
+    async def disown() -> int:
+        await RayPeer(f"{hardy.name}/worker//0").call("disown", "nobody", "")
+        return lines_to(pid)
+
+    before = lines_to(pid)
+    assert asyncio.run(disown()) == before
 
 
 @pytest.mark.parametrize("victim", ["coordinator/0", "worker//0", "verifier/0", "store", "breaker"])
