@@ -322,7 +322,7 @@ class Line(_Frames):
     def __init__(self, name: str, incarnation: str = "", ping: Ping | None = None) -> None:
         super().__init__()
         self.name = name
-        self._incarnation = incarnation
+        self.incarnation = incarnation
         self._ping = ping
         self._watch: asyncio.Task[None] | None = None
         self.is_lost = False
@@ -351,10 +351,10 @@ class Line(_Frames):
             await asyncio.sleep(_QUIET_S)
             if self._received == received and not all(answer.done() for answer in self._open.values()):
                 pong = await _pong_of(ping)
-                if pong is not None and pong.incarnation == self._incarnation:
+                if pong is not None and pong.incarnation == self.incarnation:
                     lag_s = pong.lag_s
                 elif self._received == received:  # else the line has recovered meanwhile
-                    self.transport.abort()
+                    self.abort()
                     return
             _limit_silence(self.transport, 0 if lag_s > _QUIET_S else _SILENCE_MS_MAX)
 
@@ -372,6 +372,11 @@ class Line(_Frames):
             raise ConnectionError(f"{address.host}:{address.port} does not have the key of {self.name}")
         self.send_frame(hmac.digest(address.key, b"client" + nonces, "sha256"))
         self.secure(address.key, nonces, is_server=False)
+
+    def abort(self) -> None:
+        """Its peer is gone: fail the open calls, and accept no more."""
+        self.is_lost = True
+        self.transport.abort()
 
     def close(self) -> None:
         """Close the connection."""
@@ -416,17 +421,20 @@ class LinePeer(ABC):
 
     async def call(self, method: str, *args: Any) -> Any:
         """What `method` returns. Raises PeerLost when the actor is gone, and AgentRaftError for what the method raised: a bug."""
-        if method in self._about_process:
-            return await self._ask_process(method, *args)
-        return await (await self._line()).call(method, args)
+        if method not in self._about_process:
+            return await (await self._line()).call(method, args)
+        answer = await self._ask_process(method, *args)
+        if method == "ping":  # after a restart on another machine, an idle line to the lost one still looks open
+            line = _working(self._lines.get(asyncio.get_running_loop()))
+            if line is not None and line.incarnation not in {"", decode(answer, Pong).incarnation}:
+                line.abort()
+        return answer
 
     async def _line(self) -> Line:
         """The connection of the running event loop; a new one if there is none, or it is broken."""
         loop = asyncio.get_running_loop()
         connecting = self._lines.get(loop)
-        if connecting is None or (
-            connecting.done() and (connecting.cancelled() or connecting.exception() is not None or connecting.result().is_lost)
-        ):
+        if connecting is None or (connecting.done() and _working(connecting) is None):
             self._lines = {one: line for one, line in self._lines.items() if not one.is_closed()}
             connecting = self._lines[loop] = loop.create_task(self._connect())
             connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all its callers may have given up
@@ -439,6 +447,14 @@ class LinePeer(ABC):
     @abstractmethod
     async def _ask_process(self, method: str, *args: Any) -> Any:
         """Call a method without the line. Raises as `call` does."""
+
+
+def _working(connecting: asyncio.Future[Line] | None) -> Line | None:
+    """The line, if it was made and is not lost."""
+    if connecting is None or not connecting.done() or connecting.cancelled() or connecting.exception() is not None:
+        return None
+    line = connecting.result()
+    return None if line.is_lost else line
 
 
 async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> Line:

@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 from agentraft_ray.actors.rpc import lines
-from agentraft_ray.actors.rpc.lines import Line, LineAddress, LineServer, PeerLost, connect
+from agentraft_ray.actors.rpc.lines import Line, LineAddress, LinePeer, LineServer, PeerLost, connect
 from agentraft_ray.actors.rpc.messages import Pong, encode
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.runtime.threads import EventLoopThread
@@ -160,6 +160,27 @@ async def test_a_line_that_speaks_again_outlives_a_failed_ping(server: LineServe
     pings.pongs.put_nowait(PeerLost("it was cut off"))
     await asyncio.wait_for(line._watch, 10)
     assert await line.call("echo", (1,)) == [1]
+
+
+async def test_an_idle_line_is_replaced_when_a_ping_shows_a_restart(server: LineServer) -> None:
+    pings, made = Pings(ALIVE, RESTARTED), []
+
+    class Elsewhere(LinePeer):
+        async def _connect(self) -> Line:
+            made.append(await connect(self.name, await server.elsewhere("127.0.0.1", "second" if made else "first")))
+            return made[-1]
+
+        async def _ask_process(self, method: str, *args: Any) -> bytes:
+            return await pings.ping()
+
+    peer = Elsewhere("actor", frozenset({"ping"}))
+    for method in ("echo", "ping", "echo"):
+        await peer.call(method)
+    assert [line.is_lost for line in made] == [False]
+    for method in ("ping", "echo"):
+        await peer.call(method)
+    assert [line.is_lost for line in made] == [True, False]
+    made[-1].close()
 
 
 async def test_calls_that_were_given_up_cause_no_pings(pinged: Any) -> None:
