@@ -2,7 +2,8 @@
 
 Ray starts the processes, finds them by name, and supplies their addresses (`ControlledActor.listen`). On one machine that is a unix socket
 that only its owner may open. To another machine it is TCP with a key that was handed over through Ray for this one connection: both
-sides prove that they have it, and every frame carries a number and a MAC. Where Ray uses TLS, so does the line.
+sides prove that they have it, and every frame carries a number and a MAC. Where Ray uses TLS, the line starts it after the
+proofs, so that strangers cost the same with and without it.
 
 A broken connection means a lost peer; its messages have no other way. A lost machine closes no connections, so a silent line to another
 machine asks Ray whether its peer is busy or gone. No pickled code travels here.
@@ -23,7 +24,7 @@ import tempfile
 import time
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -70,6 +71,8 @@ _COMPLAINTS_EVERY_S = 10.0
 _SILENCE_MS_MAX = 30_000  # TCP closes a connection whose peer has not acknowledged anything for so long
 _QUIET_S = 3.0  # without any answer to open calls; a long poll is answered after 2 s
 
+_GONE = "its process is gone"
+_HANDSHAKE = 0  # the number under which a caller awaits the next frame of the handshake
 _HEAD = struct.Struct("!I")
 _NUMBER = struct.Struct("!Q")
 _encoder = msgspec.msgpack.Encoder()
@@ -108,6 +111,15 @@ class _Frames(asyncio.Protocol):
         """Protect all frames from here on; each direction has its own key, so that no frame can be reflected to its sender."""
         keys = [hmac.digest(key, word + nonces, "sha256") for word in (b"to the client", b"to the server")]
         self._send_key, self._receive_key = keys if is_server else keys[::-1]
+
+    async def start_tls(self, tls: ssl.SSLContext, *, is_server: bool) -> None:
+        """Encrypt all frames from here on. Raises OSError."""
+        loop, encrypted = asyncio.get_running_loop(), None
+        if not self.transport.is_closing():
+            encrypted = await loop.start_tls(self.transport, self, tls, server_side=is_server, ssl_handshake_timeout=_KEY_S_MAX)
+        if encrypted is None:
+            raise ConnectionError("the peer has closed the connection")
+        self.transport = encrypted
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -171,8 +183,10 @@ class LineServer:
         self._port = 0
         self._keys: dict[bytes, tuple[bytes, float]] = {}  # id -> (key, until)
         self._strangers = 0
-        self._complained_at = float("-inf")
-        self._unsaid = 0
+        self._refused = 0  # connections that the log does not have yet
+        self._last_reason = ""
+        self._is_log_paused = False
+        self.tls: ssl.SSLContext | None = None
         self._opening = asyncio.Lock()
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -203,8 +217,8 @@ class LineServer:
 
     async def _open_port(self, host: str) -> None:
         if not self._port:
-            make = lambda: _Serving(self, is_known=False)  # noqa: E731
-            server = await asyncio.get_running_loop().create_server(make, host, 0, ssl=_tls(is_server=True))
+            self.tls = _tls(is_server=True)
+            server = await asyncio.get_running_loop().create_server(lambda: _Serving(self, is_known=False), host, 0)
             self._servers.append(server)
             self._port = server.sockets[0].getsockname()[1]
 
@@ -223,15 +237,26 @@ class LineServer:
         self._strangers -= 1
 
     def complain(self, why: str) -> None:
-        """Log a refusal, a few at most."""
-        self._unsaid += 1
-        if time.monotonic() - self._complained_at >= _COMPLAINTS_EVERY_S:
-            _log.warning("%d connections to %s were refused, the last one for %s", self._unsaid, type(self._actor).__name__, why)
-            self._complained_at, self._unsaid = time.monotonic(), 0
+        """Log a refusal; those that follow it closely are counted in the next line."""
+        self._refused += 1
+        self._last_reason = why
+        if not self._is_log_paused:
+            self._log_refusals()
+
+    def _log_refusals(self) -> None:
+        refused, self._refused = self._refused, 0
+        self._is_log_paused = bool(refused)
+        if refused:
+            _log.warning("%d connections to %s were refused, the last one for %s", refused, type(self._actor).__name__, self._last_reason)
+            asyncio.get_running_loop().call_later(_COMPLAINTS_EVERY_S, self._log_refusals)
 
     def serve(self, line: _Serving, number: int, method: str, args: list[Any]) -> None:
         """Do a call and answer it."""
-        task = asyncio.get_running_loop().create_task(self._do(line, number, method, args))
+        self.spawn(self._do(line, number, method, args))
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Do something in a task of its own."""
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -269,7 +294,9 @@ class _Serving(_Frames):
             self.refuse("too many connections without a proof")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._prove_end()
+        if self._deadline is not None:
+            self._prove_end()
+            self._server.complain("hanging up without a proof")
 
     def got(self, frame: bytes) -> None:
         if self._is_known:
@@ -282,11 +309,28 @@ class _Serving(_Frames):
         elif not self._expected:
             self._greet(frame)
         elif hmac.compare_digest(frame, self._expected):
-            self._is_known, self._size_max = True, FRAME_BYTES_MAX
             self._prove_end()
             self.secure(self._key, self._nonces, is_server=True)
+            if self._server.tls is None:
+                self._trust()
+            else:
+                self._server.spawn(self._start_tls(self._server.tls))
         else:
             self.refuse("a wrong key")
+
+    async def _start_tls(self, tls: ssl.SSLContext) -> None:
+        """The caller waits for an empty frame before the TLS handshake, and for another one after it."""
+        self.send_frame(b"")
+        try:
+            await self.start_tls(tls, is_server=True)
+        except OSError as error:
+            self.refuse(f"a failed TLS handshake: {error}")
+        else:
+            self._trust()
+            self.send_frame(b"")
+
+    def _trust(self) -> None:
+        self._is_known, self._size_max = True, FRAME_BYTES_MAX
 
     def _count_down(self, ticks: int) -> None:
         if ticks:
@@ -306,6 +350,7 @@ class _Serving(_Frames):
 
     def refuse(self, why: str) -> None:
         """See `_Frames`."""
+        self._prove_end()
         self._server.complain(why)
         super().refuse(why)
 
@@ -317,31 +362,38 @@ class _Serving(_Frames):
 
 
 class Line(_Frames):
-    """The caller's end of a line to the process `incarnation` of an actor. `ping` reaches the actor by another way."""
+    """The caller's end of a line to the process `incarnation` of an actor. `ping` reaches the actor by another way. Unless the peer
+    `is_known`, `shake_hands` comes first."""
 
-    def __init__(self, name: str, incarnation: str = "", ping: Ping | None = None) -> None:
+    def __init__(self, name: str, incarnation: str = "", ping: Ping | None = None, *, is_known: bool = False) -> None:
         super().__init__()
         self.name = name
         self.incarnation = incarnation
+        if not is_known:
+            self._size_max = 2 * _PROOF_BYTES
         self._ping = ping
         self._watch: asyncio.Task[None] | None = None
         self.is_lost = False
         self._open: dict[int, asyncio.Future[Any]] = {}
         self._last = 0
-        self._proving: asyncio.Future[bytes] | None = None
+        self._why = ""  # this end has broken it
         self.guard: AsyncGenerator[None, None] | None = None
 
     def call(self, method: str, args: tuple[Any, ...]) -> asyncio.Future[Any]:
         """What `method` returns. The future holds PeerLost where the line breaks, AgentRaftError for what the method raised."""
-        answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        number = self._last = self._last + 1
+        self.send((number, method, args))
+        return self._expect(number)
+
+    def _expect(self, number: int) -> asyncio.Future[Any]:
+        loop = asyncio.get_running_loop()
+        answer: asyncio.Future[Any] = loop.create_future()
         if self.is_lost:
             answer.set_exception(self._lost())
             return answer
-        number = self._last = self._last + 1
         self._open[number] = answer
-        self.send((number, method, args))
         if self._ping is not None and (self._watch is None or self._watch.done()):
-            self._watch = asyncio.get_running_loop().create_task(self._watch_silence(self._ping))
+            self._watch = loop.create_task(self._watch_silence(self._ping))
         return answer
 
     async def _watch_silence(self, ping: Ping) -> None:
@@ -354,29 +406,38 @@ class Line(_Frames):
                 if pong is not None and pong.incarnation == self.incarnation:
                     lag_s = pong.lag_s
                 elif self._received == received:  # else the line has recovered meanwhile
-                    self.abort()
+                    self.refuse(_GONE)
                     return
             _limit_silence(self.transport, 0 if lag_s > _QUIET_S else _SILENCE_MS_MAX)
 
-    async def prove(self, address: LineAddress) -> None:
-        """Prove that we have the key of an address, and check that the peer has it. Raises ConnectionError."""
-        if self.is_lost:
-            raise ConnectionError("the peer has closed the connection")
+    async def shake_hands(self, address: LineAddress) -> None:
+        """Prove that we have the key of an address, check that the peer has it, and start TLS. Raises OSError or PeerLost.
+
+        This needs the peer's work loop, so a busy peer is waited for as it is in a call.
+        """
         own = secrets.token_bytes(_PROOF_BYTES)
-        self._proving = asyncio.get_running_loop().create_future()
         self.send_frame(address.key_id + own)
-        answer = await self._proving
+        answer = await self._expect(_HANDSHAKE)
         nonces = own + answer[:_PROOF_BYTES]
         if not hmac.compare_digest(answer[_PROOF_BYTES:], hmac.digest(address.key, b"server" + nonces, "sha256")):
-            self.transport.abort()
             raise ConnectionError(f"{address.host}:{address.port} does not have the key of {self.name}")
         self.send_frame(hmac.digest(address.key, b"client" + nonces, "sha256"))
         self.secure(address.key, nonces, is_server=False)
+        self._size_max = FRAME_BYTES_MAX
+        if (tls := _tls(is_server=False)) is not None:
+            await self._expect(_HANDSHAKE)
+            encrypted = self._expect(_HANDSHAKE)
+            try:
+                await self.start_tls(tls, is_server=False)
+                await encrypted
+            finally:
+                encrypted.cancel()
 
-    def abort(self) -> None:
-        """Its peer is gone: fail the open calls, and accept no more."""
-        self.is_lost = True
-        self.transport.abort()
+    def refuse(self, why: str) -> None:
+        """See `_Frames`. The open calls fail with this reason."""
+        self._why = self._why or why
+        super().refuse(why)
+        self.connection_lost(None)
 
     def close(self) -> None:
         """Close the connection."""
@@ -384,10 +445,11 @@ class Line(_Frames):
             self.transport.close()
 
     def got(self, frame: bytes) -> None:
-        if self._proving is not None and not self._proving.done():
-            self._proving.set_result(frame)
+        try:
+            number, value, error = (_HANDSHAKE, frame, "") if _HANDSHAKE in self._open else _decoder.decode(frame)
+        except (msgspec.MsgspecError, ValueError):
+            self.refuse("a frame without an answer")
             return
-        number, value, error = _decoder.decode(frame)
         answer = self._open.pop(number, None)
         if answer is None or answer.done():
             return
@@ -404,11 +466,10 @@ class Line(_Frames):
         for answer in waiting.values():
             if not answer.done():
                 answer.set_exception(self._lost())
-        if self._proving is not None and not self._proving.done():
-            self._proving.set_exception(ConnectionError("the peer has closed the connection"))
 
     def _lost(self) -> PeerLost:
-        return PeerLost(f"the connection to actor {self.name} is broken", peer=self.name)
+        why = f" ({self._why})" if self._why else ""
+        return PeerLost(f"the connection to actor {self.name} is broken{why}", peer=self.name)
 
 
 class LinePeer(ABC):
@@ -427,7 +488,7 @@ class LinePeer(ABC):
         if method == "ping":  # after a restart on another machine, an idle line to the lost one still looks open
             line = _working(self._lines.get(asyncio.get_running_loop()))
             if line is not None and line.incarnation not in {"", decode(answer, Pong).incarnation}:
-                line.abort()
+                line.refuse(_GONE)
         return answer
 
     async def _line(self) -> Line:
@@ -460,14 +521,14 @@ def _working(connecting: asyncio.Future[Line] | None) -> Line | None:
 async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> Line:
     """A line to the actor `name`; one to another machine uses `ping` while it is silent.
 
-    Raises OSError if nothing listens there, PeerLost for a peer that speaks another version.
+    Raises OSError if nothing listens there, PeerLost for a peer that speaks another version, hangs up or is gone.
     """
     if address.version != VERSION:
         raise PeerLost(f"actor {name} speaks version {address.version}, this process {VERSION}: run one release", peer=name)
     loop = asyncio.get_running_loop()
     async with asyncio.timeout(_CONNECT_S):
         if address.path:
-            _, line = await loop.create_unix_connection(lambda: Line(name), address.path)
+            _, line = await loop.create_unix_connection(lambda: Line(name, is_known=True), address.path)
         else:
             _, line = await loop.create_connection(lambda: Line(name, address.incarnation, ping), address.host, address.port)
     if not address.path:
@@ -478,17 +539,13 @@ async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> 
 
 
 async def _shake_hands(line: Line, address: LineAddress) -> None:
-    """TLS and the proofs. They need the peer's work loop, so a busy peer is waited for; TCP notices a lost machine."""
-    transport = line.transport
     try:
-        _prepare(transport)
-        _limit_silence(transport, _SILENCE_MS_MAX)
+        _prepare(line.transport)
+        _limit_silence(line.transport, _SILENCE_MS_MAX)
         async with asyncio.timeout(_KEY_S_MAX):
-            if (tls := _tls(is_server=False)) is not None:
-                line.transport = await asyncio.get_running_loop().start_tls(transport, line, tls) or transport  # None if it is lost
-            await line.prove(address)
+            await line.shake_hands(address)
     except BaseException:
-        transport.abort()
+        line.refuse("a failed handshake")
         raise
 
 
@@ -513,7 +570,7 @@ async def _pong_of(ping: Ping) -> Pong | None:
 def _prepare(transport: Any) -> None:
     """Send small messages at once, and notice a lost machine."""
     found = transport.get_extra_info("socket")
-    if found is not None:
+    if found is not None and not transport.is_closing():
         found.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         found.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL):

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import uvloop
 
 from agentraft_ray.actors.rpc import lines
 from agentraft_ray.actors.rpc.lines import Line, LineAddress, LinePeer, LineServer, PeerLost, connect
@@ -41,6 +42,23 @@ class Actor:
 
     async def _private(self) -> None:
         self.asked.append("private")
+
+
+def use_tls(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+    if shutil.which("openssl") is None:
+        pytest.skip("openssl is not installed")
+    words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=ray -keyout key.pem -out cert.pem"
+    subprocess.run(["openssl", *words.split()], cwd=directory, check=True, capture_output=True)
+    monkeypatch.setenv("RAY_USE_TLS", "1")
+    for name, file in (("SERVER_CERT", "cert.pem"), ("CA_CERT", "cert.pem"), ("SERVER_KEY", "key.pem")):
+        monkeypatch.setenv(f"RAY_TLS_{name}", str(directory / file))
+
+
+@pytest.fixture(params=[False, True], ids=["plain", "tls"])
+def tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> bool:
+    if request.param:
+        use_tls(monkeypatch, tmp_path)
+    return bool(request.param)
 
 
 @pytest.fixture
@@ -123,7 +141,8 @@ async def pinged(server: LineServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     made: list[Line] = []
 
     async def make(pings: Pings) -> Line:
-        made.append(await connect("actor", await server.elsewhere("127.0.0.1", "first"), pings.ping))
+        made.append(await connect("actor", await server.elsewhere("127.0.0.1", "first")))
+        made[-1]._ping = pings.ping  # only now, or a slow handshake would use up pongs
         return made[-1]
 
     yield make
@@ -217,12 +236,7 @@ async def test_a_line_holds_while_its_peer_is_too_busy_to_read(server: LineServe
     assert line.transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 300
 
 
-@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-async def test_a_peer_whose_loop_is_blocked_again_and_again_can_be_reached(
-    tls: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    if tls:
-        use_tls(monkeypatch, tmp_path)
+async def test_a_peer_whose_loop_is_blocked_again_and_again_can_be_reached(tls: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lines, "_HANDSHAKE_S", 0.2)
     server, thread = LineServer(Actor()), EventLoopThread("blocked")
 
@@ -248,16 +262,6 @@ async def test_a_peer_whose_loop_is_blocked_again_and_again_can_be_reached(
         thread.stop()
 
 
-def use_tls(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
-    if shutil.which("openssl") is None:
-        pytest.skip("openssl is not installed")
-    words = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2 -subj /CN=ray -keyout key.pem -out cert.pem"
-    subprocess.run(["openssl", *words.split()], cwd=directory, check=True, capture_output=True)
-    monkeypatch.setenv("RAY_USE_TLS", "1")
-    for name, file in (("SERVER_CERT", "cert.pem"), ("CA_CERT", "cert.pem"), ("SERVER_KEY", "key.pem")):
-        monkeypatch.setenv(f"RAY_TLS_{name}", str(directory / file))
-
-
 async def test_a_connection_that_is_given_up_during_its_proof_is_closed() -> None:
     ends: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
     async with await asyncio.start_server(lambda *end: ends.put_nowait(end), "127.0.0.1") as mute:
@@ -268,6 +272,14 @@ async def test_a_connection_that_is_given_up_during_its_proof_is_closed() -> Non
         connecting.cancel()
         assert await asyncio.wait_for(reader.read(), 5) == b""
         writer.close()
+
+
+async def test_a_handshake_ends_when_its_peer_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lines, "_QUIET_S", 0.01)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        address = LineAddress(lines.VERSION, "", *frozen.getsockname(), b"i" * 16, b"k" * 32, "first")
+        with pytest.raises(PeerLost):
+            await asyncio.wait_for(connect("actor", address, Pings(BLOCKED, RESTARTED).ping), 5)
 
 
 async def test_an_answer_waits_for_a_caller_that_is_too_busy_to_read(server: LineServer, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,7 +316,7 @@ def frame(data: bytes) -> bytes:
 
 
 async def test_a_stranger_gets_nothing_and_is_logged_a_few_times(
-    server: LineServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    server: LineServer, tls: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(lines, "_HANDSHAKE_S", 0.05)
     address = await server.elsewhere("127.0.0.1")
@@ -324,16 +336,66 @@ async def test_a_stranger_gets_nothing_and_is_logged_a_few_times(
     assert server._strangers == 0
 
 
-async def test_a_key_opens_one_connection_and_only_for_who_knows_all_of_it(server: LineServer) -> None:
+async def test_a_flood_of_strangers_is_bounded_and_every_one_is_counted_in_the_log(
+    server: LineServer, tls: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, value in (("_STRANGERS_MAX", 3), ("_HANDSHAKE_S", 60.0), ("_COMPLAINTS_EVERY_S", 0.1)):
+        monkeypatch.setattr(lines, name, value)
     address = await server.elsewhere("127.0.0.1")
-    with pytest.raises((ConnectionError, TimeoutError)):
+    waiting = [await asyncio.open_connection(address.host, address.port) for _ in range(3)]
+    async with asyncio.timeout(10):
+        while server._strangers < 3:
+            await asyncio.sleep(0.01)
+        for _ in range(7):
+            assert await said_to(address) == b""
+        for _, writer in waiting:
+            writer.close()
+        while sum(record.args[0] for record in caplog.records if "refused" in record.msg) < 10:
+            await asyncio.sleep(0.01)
+    assert server._strangers == 0
+
+
+async def test_an_impostor_at_the_address_cannot_fill_the_caller_s_memory() -> None:
+    def lie(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        writer.write(struct.pack("!I", 1 << 29))
+
+    writers: list[asyncio.StreamWriter] = []
+    async with await asyncio.start_server(lie, "127.0.0.1") as impostor:
+        address = LineAddress(lines.VERSION, "", *impostor.sockets[0].getsockname(), b"i" * 16, b"k" * 32)
+        with pytest.raises(PeerLost, match="a frame of 536870912 bytes"):
+            await asyncio.wait_for(connect("actor", address), 5)
+        writers[0].close()
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+def test_with_tls_a_key_is_not_enough(run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    async def both() -> None:
+        server = LineServer(Actor())
+        line = await connect("actor", await server.elsewhere("127.0.0.1"))
+        assert await line.call("echo", (1,)) == [1]
+        assert line.transport.get_extra_info("peercert")
+        line.close()
+        use_tls(monkeypatch, tmp_path)  # the caller gets a certificate of another cluster
+        with pytest.raises((OSError, PeerLost)):
+            await connect("actor", await server.elsewhere("127.0.0.1"))
+        server._servers[0].close()
+        await asyncio.sleep(0.1)
+
+    use_tls(monkeypatch, tmp_path)
+    run(both())
+
+
+async def test_a_key_opens_one_connection_and_only_for_who_knows_all_of_it(server: LineServer, tls: bool) -> None:
+    address = await server.elsewhere("127.0.0.1")
+    with pytest.raises((ConnectionError, PeerLost)):
         await connect("actor", msgspec.structs.replace(address, key=b"w" * 32))
-    with pytest.raises((ConnectionError, TimeoutError)):
+    with pytest.raises((ConnectionError, PeerLost)):
         await connect("actor", address)  # it was used, in vain
     address = await server.elsewhere("127.0.0.1")
     line = await connect("actor", address)
     assert await line.call("echo", (1,)) == [1]
-    with pytest.raises((ConnectionError, TimeoutError)):
+    with pytest.raises((ConnectionError, PeerLost)):
         await connect("actor", address)
     line.close()
 
