@@ -37,7 +37,7 @@ THRESHOLD, COOLDOWN_S = 5, 1.0
 SPREAD_S = 2.0  # so long after the opening every coordinator has heard of it, and what was in flight has come back
 
 _NAME = "cascade"
-_MAX_RETRIES = 8  # a run may be the probe several times while the step is broken, and is to finish all the same
+_MAX_RETRIES = 60  # three seconds of attempts: the first run at the broken step must last until two more come and the breaker opens
 _STEADY_AT_A_TIME = 20
 _BEFORE_S = 5.0
 _POLL_S = 0.02
