@@ -314,12 +314,12 @@ class _Serving(_Frames):
             if self._server.tls is None:
                 self._trust()
             else:
-                self._server.spawn(self._start_tls(self._server.tls))
+                self._server.spawn(self._upgrade(self._server.tls))
         else:
             self.refuse("a wrong key")
 
-    async def _start_tls(self, tls: ssl.SSLContext) -> None:
-        """The caller waits for an empty frame before the TLS handshake, and for another one after it."""
+    async def _upgrade(self, tls: ssl.SSLContext) -> None:
+        """Start TLS. The caller waits for an empty frame before that, and for another one after it."""
         self.send_frame(b"")
         try:
             await self.start_tls(tls, is_server=True)
@@ -362,8 +362,11 @@ class _Serving(_Frames):
 
 
 class Line(_Frames):
-    """The caller's end of a line to the process `incarnation` of an actor. `ping` reaches the actor by another way. Unless the peer
-    `is_known`, `shake_hands` comes first."""
+    """The caller's end of a connection to an actor.
+
+    `incarnation` names the process at the other end, and `ping` is a health check that does not use this connection. Call `handshake`
+    first, unless the peer `is_known`.
+    """
 
     def __init__(self, name: str, incarnation: str = "", ping: Ping | None = None, *, is_known: bool = False) -> None:
         super().__init__()
@@ -397,7 +400,7 @@ class Line(_Frames):
         return answer
 
     async def _watch_silence(self, ping: Ping) -> None:
-        """Ping a peer that answers no call. TCP alone waits too long for one that is gone, and gives up on one too busy to read."""
+        """Health-check a silent peer. TCP alone waits too long for one that is gone, and gives up on one too busy to read."""
         while self._open:
             received, lag_s = self._received, 0.0
             await asyncio.sleep(_QUIET_S)
@@ -410,11 +413,23 @@ class Line(_Frames):
                     return
             _limit_silence(self.transport, 0 if lag_s > _QUIET_S else _SILENCE_MS_MAX)
 
-    async def shake_hands(self, address: LineAddress) -> None:
+    async def handshake(self, address: LineAddress) -> None:
         """Prove that we have the key of an address, check that the peer has it, and start TLS. Raises OSError or PeerLost.
 
-        This needs the peer's work loop, so a busy peer is waited for as it is in a call.
+        This needs the peer's work loop, so a busy peer is waited for as it is in a call. A failure closes the line.
         """
+        try:
+            _prepare(self.transport)
+            _limit_silence(self.transport, _SILENCE_MS_MAX)
+            async with asyncio.timeout(_KEY_S_MAX):
+                await self._prove(address)
+                if (tls := _tls(is_server=False)) is not None:
+                    await self._upgrade(tls)
+        except BaseException:
+            self.refuse("a failed handshake")
+            raise
+
+    async def _prove(self, address: LineAddress) -> None:
         own = secrets.token_bytes(_PROOF_BYTES)
         self.send_frame(address.key_id + own)
         answer = await self._expect(_HANDSHAKE)
@@ -424,14 +439,16 @@ class Line(_Frames):
         self.send_frame(hmac.digest(address.key, b"client" + nonces, "sha256"))
         self.secure(address.key, nonces, is_server=False)
         self._size_max = FRAME_BYTES_MAX
-        if (tls := _tls(is_server=False)) is not None:
-            await self._expect(_HANDSHAKE)
-            encrypted = self._expect(_HANDSHAKE)
-            try:
-                await self.start_tls(tls, is_server=False)
-                await encrypted
-            finally:
-                encrypted.cancel()
+
+    async def _upgrade(self, tls: ssl.SSLContext) -> None:
+        """Start TLS between the two empty frames of `_Serving._upgrade`."""
+        await self._expect(_HANDSHAKE)
+        encrypted = self._expect(_HANDSHAKE)
+        try:
+            await self.start_tls(tls, is_server=False)
+            await encrypted
+        finally:
+            encrypted.cancel()
 
     def refuse(self, why: str) -> None:
         """See `_Frames`. The open calls fail with this reason."""
@@ -532,21 +549,10 @@ async def connect(name: str, address: LineAddress, ping: Ping | None = None) -> 
         else:
             _, line = await loop.create_connection(lambda: Line(name, address.incarnation, ping), address.host, address.port)
     if not address.path:
-        await _shake_hands(line, address)
+        await line.handshake(address)
     line.guard = _closing(line)
     await anext(line.guard)
     return line
-
-
-async def _shake_hands(line: Line, address: LineAddress) -> None:
-    try:
-        _prepare(line.transport)
-        _limit_silence(line.transport, _SILENCE_MS_MAX)
-        async with asyncio.timeout(_KEY_S_MAX):
-            await line.shake_hands(address)
-    except BaseException:
-        line.refuse("a failed handshake")
-        raise
 
 
 async def _closing(line: Line) -> AsyncGenerator[None, None]:
