@@ -400,6 +400,14 @@ async def test_a_key_opens_one_connection_and_only_for_who_knows_all_of_it(serve
     line.close()
 
 
+async def test_a_key_that_is_too_old_opens_nothing(server: LineServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(lines, "_KEY_S_MAX", -1.0)
+        address = await server.elsewhere("127.0.0.1")
+    with pytest.raises(PeerLost):
+        await connect("actor", address)
+
+
 async def test_a_proof_cannot_be_sent_back_to_who_gave_it(server: LineServer) -> None:
     address = await server.elsewhere("127.0.0.1")
     reader, writer = await asyncio.open_connection(address.host, address.port)
