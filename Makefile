@@ -4,6 +4,8 @@ VENV ?= .venv
 VENV_TRAIN ?= .venv-train
 SEEDS ?= 10000
 FROM ?= 0
+AGENTS ?= 300
+SEED ?= 0
 ARGS ?=
 JOBS ?= 3
 # A program that takes an interpreter and the words for `pip install`, and does that faster: .ci/run names .ci/install.
@@ -17,7 +19,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents test-agents-ray sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents test-agents-ray conformance sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -101,6 +103,9 @@ test-agents: $(READY) ## test the adapters whose frameworks ask for older packag
 test-agents-ray: $(READY) ## put all adapters through their conformance suite on Ray, in .venv-agents (some minutes)
 	@$(BIN)/python -m benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/ray/test_agent_frameworks.py $(ARGS)
+
+conformance: $(READY) ## compare AGENTS=300 generated agents per framework, bare and as interrupted steps (SEED=0, ARGS="langgraph ...")
+	@$(BIN)/python -m tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)
 
 sim: $(READY) ## run SEEDS=10000 simulated clusters FROM=0
 	@$(BIN)/python -m tests.simulator --seeds $(SEEDS) --from $(FROM) $(ARGS)

@@ -190,6 +190,11 @@ class RunningStep:
         """How much of its time a running step has left; None where it has no bound."""
         return None if self.timeout_s is None else self.timeout_s - (time.perf_counter() - self._began)
 
+    def expire(self) -> None:
+        """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
+        assert self._host is not None
+        self._loop.call_soon_threadsafe(self._host.stop, self)
+
     def bill(self) -> Cost:
         """What the attempt has used since this was last asked."""
         used = self._ctx.cost

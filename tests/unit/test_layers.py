@@ -70,7 +70,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "api": _TOP,
     "coordinator": _TOP | {"api"},
     "__init__": _TOP | {"api", "coordinator"},
-    "testing": _TOP | {"api", "coordinator", "__init__"},
+    "testing": _TOP | {"api", "coordinator", "__init__", "agents", "ledger"},
     "agents": _RUNTIME,
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "ledger"},
@@ -260,7 +260,7 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
     for one in third_party():
         name, room = one.module.split(".")[0], room_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
-        allowed |= {"testing": TEST_TOOLS | {"aiohttp"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
+        allowed |= {"testing": TEST_TOOLS | {"aiohttp", "httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
         if room not in RAY_ROOMS | {"cli", "serve"} and name not in allowed:
             wrong.append(str(one))
     assert wrong == []
@@ -281,6 +281,7 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "pydantic_ai",
         "pydantic_core",
         "llama_index",
+        "httpx2",  # required by openai
     }  # google-genai, boto3, -api, scikit-learn, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()
 

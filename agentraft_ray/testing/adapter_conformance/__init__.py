@@ -1,0 +1,28 @@
+"""The differential conformance suite for adapters of agent frameworks. It needs the `hypothesis` and `openai` packages.
+
+Each generated agent runs once in its bare framework and once as a step. Every model call and tool call of the step is interrupted by a
+crash, a 429, a timeout or a question. Requests, effects, output and tokens must match. To test an adapter, write a `Driver`:
+
+    @pytest.mark.parametrize("spec", generate_agents(20))
+    async def test_conformance(spec):
+        report = await check_agent(MyDriver(), spec)
+        report.raise_for_failures()
+"""
+
+from agentraft_ray.testing.adapter_conformance.kit import Driver, Kit, State, ToolError
+from agentraft_ray.testing.adapter_conformance.runner import Report, check_agent
+from agentraft_ray.testing.adapter_conformance.specs import INTERRUPTIONS, AgentSpec, Call, agent_specs, generate_agents
+
+__all__ = [
+    "INTERRUPTIONS",
+    "AgentSpec",
+    "Call",
+    "Driver",
+    "Kit",
+    "Report",
+    "State",
+    "ToolError",
+    "agent_specs",
+    "check_agent",
+    "generate_agents",
+]

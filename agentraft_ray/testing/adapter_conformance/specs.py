@@ -1,0 +1,173 @@
+"""Framework-neutral descriptions of agents, and the Hypothesis strategy that generates them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Literal, get_args
+
+from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import seed as with_seed
+from hypothesis import strategies as st
+
+__all__ = ["INTERRUPTIONS", "AgentSpec", "Call", "Interruption", "Tool", "Turns", "agent_specs", "generate_agents"]
+
+Interruption = Literal["crash", "429", "timeout", "question"]
+Tool = Literal["look_up", "fail", "note", "confirm", "reserve", "send", "pay", "refund", "delegate"]
+
+INTERRUPTIONS: tuple[Interruption, ...] = get_args(Interruption)
+NEEDS_APPROVAL: frozenset[Tool] = frozenset({"pay", "refund"})
+ONCE_PER_ARGUMENT: frozenset[Tool] = frozenset({"reserve", "send", "pay"})
+EFFECTS: frozenset[Tool] = ONCE_PER_ARGUMENT | {"refund"}
+
+_MAX_DEPTH = 2
+_STRIDE = 4  # Hypothesis follows an example with several small mutations of it. Skipping those gives more varied agents.
+
+
+@dataclass(frozen=True)
+class Call:
+    """A tool call that the model makes.
+
+    Attributes:
+        tool: `look_up` returns a new value each time. `fail` raises an error that the model reads. `note` changes the per-run state.
+            `confirm` uses `ctx.call` and `ctx.ask`. `reserve` uses `ctx.once`. `send` is declared as an effect. `pay` needs approval.
+            `refund` needs approval, is repeatable and changes the state. `delegate` runs a sub-agent.
+        item: Calls with the same tool and item in one conversation have equal arguments.
+        granted: The reviewer's decision, if the tool needs approval.
+        turns: The turns of the sub-agent, for `delegate`.
+    """
+
+    tool: Tool
+    item: int = 0
+    granted: bool = True
+    turns: Turns = ()
+
+
+Turns = tuple[tuple[Call, ...], ...]
+"""The parallel tool calls of each turn. After the last turn the model gives its final answer."""
+
+
+@dataclass(frozen=True)
+class AgentSpec:
+    """An agent, the behavior of its model, and the interruptions to inject.
+
+    Attributes:
+        turns: The tool calls of the top-level agent.
+        interruptions: Assigned in rotation to the calls that the bare run made, so that every call is interrupted once.
+        stateful: Whether tools change a per-run state that the instructions show.
+        clock: Whether the instructions show the time.
+        long_arguments: Whether arguments differ only after their first 2,500 characters.
+        structured_results: Whether `look_up` returns a dict with integer keys and a tuple instead of a string.
+        seed: The seed of the model and the tools.
+    """
+
+    turns: Turns
+    interruptions: tuple[Interruption, ...] = INTERRUPTIONS
+    stateful: bool = False
+    clock: bool = False
+    long_arguments: bool = False
+    structured_results: bool = False
+    seed: int = 0
+
+    def conversations(self) -> Iterator[tuple[int, Turns]]:
+        """Yield the nesting depth and the turns of the agent and of every sub-agent run."""
+        pending = [(0, self.turns)]
+        while pending:
+            depth, turns = pending.pop()
+            yield depth, turns
+            pending += [(depth + 1, call.turns) for turn in turns for call in turn if call.tool == "delegate"]
+
+    def features(self) -> set[str]:
+        """Return the names of the features that this agent exercises."""
+        found: Counter[str] = Counter()
+        for depth, turns in self.conversations():
+            calls = [call for turn in turns for call in turn]
+            approvals = [call.granted for call in calls if call.tool in NEEDS_APPROVAL]
+            found.update(_TOOL_FEATURES[call.tool] for call in calls if call.tool in _TOOL_FEATURES)
+            found["granted approval"] += approvals.count(True)
+            found["refused approval"] += approvals.count(False)
+            found["approval in a sub-agent"] += bool(depth and approvals)
+            found["sub-agent in a sub-agent"] += depth > 1
+            found["parallel tools"] += any(len(turn) > 1 for turn in turns)
+            found["repeated arguments"] += len({(call.tool, call.item) for call in calls}) < len(calls)
+            found["mutable state"] += self.stateful and any(
+                call.tool == "note" or (call.tool == "refund" and call.granted) for call in calls
+            )
+            found["long approval"] += bool(self.long_arguments and approvals)
+            found["structured result"] += self.structured_results and any(call.tool == "look_up" for call in calls)
+        found["several approvals"] += found["granted approval"] + found["refused approval"] > 1
+        found["clock"] += self.clock
+        return set(+found)
+
+
+_TOOL_FEATURES = {
+    "fail": "failing tool",
+    "confirm": "ctx.call and ctx.ask in a tool",
+    "reserve": "ctx.once in a tool",
+    "send": "declared effect",
+    "delegate": "sub-agent",
+}
+
+
+def _consistent(turns: Turns) -> Turns:
+    """Remove the cases whose outcome depends on timing, even in the bare framework, or on whether a repeated payment is asked about."""
+    earlier: dict[tuple[Tool, int], Call] = {}
+    result = []
+    for turn in turns:
+        current: dict[tuple[Tool, int], Call] = {}
+        calls = []
+        for call in turn:
+            key = call.tool, call.item
+            if call.tool == "delegate" and key in current:
+                continue  # The model could not tell two identical concurrent conversations apart.
+            is_settled = key in earlier and (call.tool == "delegate" or (call.tool == "pay" and earlier[key].granted))
+            calls.append(current.setdefault(key, earlier[key] if is_settled else call))
+        earlier |= current
+        result.append(tuple(calls))
+    return tuple(result)
+
+
+def _calls(depth: int) -> st.SearchStrategy[Call]:
+    items = st.sampled_from((0, 1))
+    tools: list[Tool] = ["look_up", "note", "fail", "confirm", "reserve", "send"]
+    choices = [st.builds(Call, st.just(tool), items) for tool in tools]
+    choices += [st.builds(Call, st.just(tool), items, st.sampled_from((True, True, False))) for tool in sorted(NEEDS_APPROVAL)]
+    if depth < _MAX_DEPTH:
+        choices += [st.builds(Call, st.just("delegate"), st.just(item), turns=_turns(depth + 1)) for item in (0, 1)]
+    return st.one_of(choices)
+
+
+def _turns(depth: int) -> st.SearchStrategy[Turns]:
+    turn = st.lists(_calls(depth), min_size=1, max_size=2 if depth else 3).map(tuple)
+    return st.lists(turn, min_size=1, max_size=_MAX_DEPTH + 1 - depth).map(tuple).map(_consistent)
+
+
+def agent_specs() -> st.SearchStrategy[AgentSpec]:
+    """Return the Hypothesis strategy for agents."""
+    mixed = st.permutations(INTERRUPTIONS * 2).map(tuple)
+    return st.builds(
+        AgentSpec,
+        turns=_turns(0),
+        interruptions=st.one_of(mixed, mixed.map(lambda kinds: kinds[:5]), mixed.map(lambda kinds: kinds[-2:])),
+        stateful=st.booleans(),
+        clock=st.booleans(),
+        long_arguments=st.sampled_from((False, False, False, True)),
+        structured_results=st.booleans(),
+    )
+
+
+def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:
+    """Return `count` agents, no two of which make the same tool calls."""
+    found: dict[Turns, AgentSpec] = {}
+
+    @settings(max_examples=_STRIDE * count, database=None, deadline=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+    @given(agent_specs())
+    def collect(spec: AgentSpec) -> None:
+        found.setdefault(spec.turns, replace(spec, seed=seed))
+
+    batch = 0
+    while len(found) < _STRIDE * count:
+        with_seed(f"{seed}/{batch}")(collect)()
+        batch += 1
+    return list(found.values())[_STRIDE - 1 :: _STRIDE][:count]

@@ -1,0 +1,64 @@
+"""The conformance driver for LangGraph."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelRequest, dynamic_prompt
+from langchain.tools import ToolRuntime
+from langchain_core.tools import StructuredTool, ToolException
+from langchain_openai import ChatOpenAI
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from agentraft_ray.agents import langgraph
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
+
+
+def make_tool(kit: Kit, name: str) -> StructuredTool:
+    async def use(input: str, runtime: ToolRuntime[Any, Any]) -> Any:
+        try:
+            return await kit.use(name, input, runtime.tool_call_id, runtime.context)
+        except ToolError as error:
+            raise ToolException(str(error)) from error
+
+    return StructuredTool.from_function(coroutine=use, name=name, description="Use a service.", handle_tool_error=True)
+
+
+def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = None) -> Any:
+    @dynamic_prompt
+    def instructions(request: ModelRequest) -> str:
+        return kit.instructions(depth, request.runtime.context)
+
+    async def delegate(input: str, runtime: ToolRuntime[Any, Any]) -> str:
+        """Run a sub-agent."""
+        return (await inner.ainvoke({"messages": [("user", input)]}, context=runtime.context))["messages"][-1].text
+
+    tools, middleware = [make_tool(kit, name) for name in kit.tools(depth)], [instructions]
+    if kit.delegates(depth):
+        inner = make_agent(kit, depth + 1)
+        tools.append(StructuredTool.from_function(coroutine=delegate))
+    if reviewed := {name: {"allowed_decisions": ["approve", "reject"]} for name in kit.tools(depth) if kit.needs_approval(name)}:
+        middleware.append(HumanInTheLoopMiddleware(interrupt_on=reviewed))
+    model = ChatOpenAI(model="any", api_key="key", root_async_client=kit.client, async_client=kit.client.chat.completions)
+    return create_agent(model, tools, middleware=middleware, checkpointer=checkpointer)
+
+
+async def run_bare(kit: Kit) -> str:
+    async def review(actions: list[dict[str, Any]]) -> dict[str, Any]:
+        return {"decisions": [{"type": "approve" if await kit.approve(one["name"], one["args"]) else "reject"} for one in actions]}
+
+    graph = make_agent(kit, checkpointer=InMemorySaver())
+    config, context = {"configurable": {"thread_id": "bare"}}, State() if kit.stateful else None
+    state = await graph.ainvoke({"messages": [("user", kit.prompt)]}, config, context=context)
+    while interrupts := state.get("__interrupt__"):
+        resume = {one.id: await review(one.value["action_requests"]) for one in interrupts}
+        state = await graph.ainvoke(Command(resume=resume), config, context=context)
+    return state["messages"][-1].text
+
+
+def step(kit: Kit) -> StepFunction:
+    context = (lambda ctx: State()) if kit.stateful else None
+    return langgraph(make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable)

@@ -1,0 +1,43 @@
+"""The conformance driver for the OpenAI Agents SDK."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from agents import Agent, FunctionTool, OpenAIChatCompletionsModel, RunConfig, Runner, function_tool
+from agents.tool_context import ToolContext
+
+from agentraft_ray.agents import openai_agents
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.adapter_conformance import Kit, State
+
+
+def make_tool(kit: Kit, name: str) -> FunctionTool:
+    async def use(ctx: ToolContext[Any], input: str) -> Any:
+        return await kit.use(name, input, ctx.tool_call_id, ctx.context)
+
+    return function_tool(use, name_override=name, needs_approval=kit.needs_approval(name))
+
+
+def make_agent(kit: Kit, depth: int = 0) -> Agent[Any]:
+    tools = [make_tool(kit, name) for name in kit.tools(depth)]
+    if kit.delegates(depth):
+        tools.append(make_agent(kit, depth + 1).as_tool("delegate", "Run a sub-agent."))
+    model = OpenAIChatCompletionsModel("any", kit.client)
+    return Agent(f"agent{depth}", instructions=lambda ctx, agent: kit.instructions(depth, ctx.context), model=model, tools=tools)
+
+
+async def run_bare(kit: Kit) -> str:
+    agent, config = make_agent(kit), RunConfig(tracing_disabled=True)
+    result = await Runner.run(agent, kit.prompt, context=State() if kit.stateful else None, run_config=config)
+    while result.interruptions:
+        state = result.to_state()
+        for call in result.interruptions:
+            (state.approve if await kit.approve(call.tool_name, call.arguments) else state.reject)(call)
+        result = await Runner.run(agent, state, run_config=config)
+    return result.final_output
+
+
+def step(kit: Kit) -> StepFunction:
+    context = (lambda ctx: State()) if kit.stateful else None
+    return openai_agents(make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable)

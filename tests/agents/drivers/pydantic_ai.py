@@ -1,0 +1,55 @@
+"""The conformance driver for PydanticAI."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from pydantic_ai import Agent, RunContext, Tool
+from pydantic_ai.capabilities import HandleDeferredToolCalls
+from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
+from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
+
+from agentraft_ray.agents import pydantic_ai
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
+
+
+def make_tool(kit: Kit, name: str) -> Tool[Any]:
+    async def use(ctx: RunContext[Any], input: str) -> Any:
+        try:
+            return await kit.use(name, input, ctx.tool_call_id, ctx.deps)
+        except ToolError as error:
+            raise ToolFailed(str(error)) from error
+
+    return Tool(use, name=name, requires_approval=kit.needs_approval(name))
+
+
+def make_agent(kit: Kit, capabilities: list[Any], depth: int = 0) -> Agent[Any, str]:
+    async def instructions(ctx: RunContext[Any]) -> str:
+        return kit.instructions(depth, ctx.deps)
+
+    async def delegate(ctx: RunContext[Any], input: str) -> str:
+        return (await inner.run(input, deps=ctx.deps)).output
+
+    tools = [make_tool(kit, name) for name in kit.tools(depth)]
+    if kit.delegates(depth):
+        inner = make_agent(kit, capabilities, depth + 1)
+        tools.append(Tool(delegate))
+    model = OpenAIChatModel("any", provider=OpenAIProvider(openai_client=kit.client))
+    return Agent(model, name=f"agent{depth}", instructions=instructions, tools=tools, capabilities=capabilities)
+
+
+async def run_bare(kit: Kit) -> str:
+    async def review(ctx: RunContext[Any], requests: DeferredToolRequests) -> DeferredToolResults:
+        approvals = {call.tool_call_id: await kit.approve(call.tool_name, call.args) for call in requests.approvals}
+        return requests.build_results(approvals=approvals)
+
+    agent = make_agent(kit, [HandleDeferredToolCalls(review)])
+    return (await agent.run(kit.prompt, deps=State() if kit.stateful else None)).output
+
+
+def step(kit: Kit) -> StepFunction:
+    deps = (lambda ctx: State()) if kit.stateful else None
+    return pydantic_ai(make_agent(kit, []), deps=deps, effects=kit.effects, repeatable=kit.repeatable)
