@@ -23,7 +23,10 @@ _URL = "http://model.invalid/v1"
 
 
 class Driver(Protocol):
-    """The code that connects one framework to the suite. To run on Ray, workers must be able to import it."""
+    """The code that connects one framework to the suite. To run on Ray, workers must be able to import it.
+
+    If an agent of the framework cannot serve two calls concurrently, give the driver the attribute `separate_sub_agents = True`.
+    """
 
     async def run_bare(self, kit: Kit) -> Any:
         """Build the agent, run it on `kit.prompt` without AgentRaft, and return its output.
@@ -49,8 +52,8 @@ class State:
 class Kit:
     """The parts of one generated agent.
 
-    The agent at depth 0 is the top-level agent. If `delegates(depth)` is true, the agent at that depth also has a tool named `delegate`,
-    which runs the agent at `depth + 1` with its argument as the prompt. Every tool has one string parameter, `input`.
+    The agent at depth 0 is the top-level agent. Each name in `delegates(depth)` (usually just `delegate`) is a tool that runs an agent
+    of `depth + 1` with its argument as the prompt. Every tool has one string parameter, `input`.
 
     Attributes:
         client: The OpenAI client for all models, with retries turned off. Use the Chat Completions API and any model name.
@@ -68,7 +71,7 @@ class Kit:
         self.stateful = spec.stateful
         self._spec = spec
         self._port = port
-        self._tools = {(depth, call.tool) for depth, turns in spec.conversations() for turn in turns for call in turn}
+        self._tools = {(depth, spec.tool_name(call)) for depth, turns in spec.conversations() for turn in turns for call in turn}
         self.effects = sorted({tool for _, tool in self._tools if tool == "send"})
         self.repeatable = sorted({tool for _, tool in self._tools if tool == "refund"})
         self._ctx: StepContext | None = None
@@ -77,11 +80,11 @@ class Kit:
 
     def tools(self, depth: int) -> list[str]:
         """Return the names of an agent's tools, without `delegate`."""
-        return sorted(tool for at, tool in self._tools if at == depth and tool != "delegate")
+        return sorted(tool for at, tool in self._tools if at == depth and not tool.startswith("delegate"))
 
-    def delegates(self, depth: int) -> bool:
-        """Return whether an agent has a sub-agent."""
-        return (depth, "delegate") in self._tools
+    def delegates(self, depth: int) -> list[str]:
+        """Return the names of an agent's tools that run a sub-agent."""
+        return sorted(tool for at, tool in self._tools if at == depth and tool.startswith("delegate"))
 
     def needs_approval(self, tool: str) -> bool:
         """Return whether calls of a tool need approval."""

@@ -7,7 +7,7 @@ import os
 import signal
 import uuid
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, wrap
@@ -71,6 +71,8 @@ async def check_agent(driver: Driver, spec: AgentSpec, *, cluster: ClusterPort |
     Returns:
         A report for this agent. Requests, effects, output and tokens must match, and every planned interruption must fire.
     """
+    if getattr(driver, "separate_sub_agents", False):
+        spec = replace(spec, separate_sub_agents=True)
     bare = World(spec)
     async with bare.serve() as port, asyncio.timeout(timeout_s):
         output = await driver.run_bare(Kit(spec, port))

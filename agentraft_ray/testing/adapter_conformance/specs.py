@@ -59,6 +59,7 @@ class AgentSpec:
         clock: Whether the instructions show the time.
         long_arguments: Whether arguments differ only after their first 2,500 characters.
         structured_results: Whether `look_up` returns a dict with integer keys and a tuple instead of a string.
+        separate_sub_agents: Whether each item has its own sub-agent and tool, instead of sharing one.
         seed: The seed of the model and the tools.
     """
 
@@ -68,7 +69,12 @@ class AgentSpec:
     clock: bool = False
     long_arguments: bool = False
     structured_results: bool = False
+    separate_sub_agents: bool = False
     seed: int = 0
+
+    def tool_name(self, call: Call) -> str:
+        """Return the name by which the model calls a tool."""
+        return f"delegate{call.item}" if call.tool == "delegate" and self.separate_sub_agents else call.tool
 
     def conversations(self) -> Iterator[tuple[int, Turns]]:
         """Yield the nesting depth and the turns of the agent and of every sub-agent run."""

@@ -230,7 +230,7 @@ class World:
             self._scripts[argument], self._delegated_by[argument] = call.turns, marker
         elif call.tool in NEEDS_APPROVAL:
             self._decisions[call.tool, argument] = call.granted
-        function = {"name": call.tool, "arguments": json.dumps({"input": argument})}
+        function = {"name": self._spec.tool_name(call), "arguments": json.dumps({"input": argument})}
         return {"id": f"call_{marker}_{index}", "type": "function", "function": function}
 
     def _problem(self, text: str) -> None:

@@ -6,7 +6,7 @@ from importlib import import_module
 
 from agentraft_ray.testing.adapter_conformance import Driver
 
-FRAMEWORKS = ("langgraph", "openai_agents", "pydantic_ai")
+FRAMEWORKS = ("langgraph", "openai_agents", "pydantic_ai", "strands")
 
 
 def driver_for(framework: str) -> Driver:

@@ -1,0 +1,54 @@
+"""The conformance driver for Strands Agents."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from strands import Agent, ToolContext, tool
+from strands.hooks import BeforeModelCallEvent
+from strands.models.openai import OpenAIModel
+from strands.vended_interventions.hitl import HumanInTheLoop
+
+from agentraft_ray import agents
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.adapter_conformance import Kit, State
+
+separate_sub_agents = True  # A Strands agent serves one request at a time.
+
+
+def make_tool(kit: Kit, name: str) -> Any:
+    @tool(name=name, description="Use a service.", context=True)
+    async def use(input: str, tool_context: ToolContext) -> Any:
+        added, state = State(), tool_context.agent.state
+        result = await kit.use(name, input, tool_context.tool_use["toolUseId"], added)
+        if kit.stateful and added.notes:
+            state.set("notes", (state.get("notes") or []) + added.notes)
+        return result
+
+    return use
+
+
+def make_agent(kit: Kit, depth: int = 0) -> Agent:
+    def instruct(event: BeforeModelCallEvent) -> None:
+        event.agent.system_prompt = kit.instructions(depth, State(event.agent.state.get("notes") or []))
+
+    tools = [make_tool(kit, name) for name in kit.tools(depth)]
+    tools += [make_agent(kit, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
+    approvals = HumanInTheLoop(allowed_tools=[one.tool_name for one in tools if not kit.needs_approval(one.tool_name)])
+    model = OpenAIModel(client=kit.client, model_id="any")
+    agent = Agent(model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None)
+    agent.hooks.add_callback(BeforeModelCallEvent, instruct)
+    return agent
+
+
+async def run_bare(kit: Kit) -> str:
+    agent = make_agent(kit)
+    result = await agent.invoke_async(kit.prompt)
+    while result.stop_reason == "interrupt":
+        answers = {one.id: await kit.approve("a tool", one.reason) for one in result.interrupts}
+        result = await agent.invoke_async([{"interruptResponse": {"interruptId": key, "response": one}} for key, one in answers.items()])
+    return str(result).removesuffix("\n")
+
+
+def step(kit: Kit) -> StepFunction:
+    return agents.strands(lambda ctx: make_agent(kit), effects=kit.effects, repeatable=kit.repeatable)
