@@ -25,10 +25,11 @@ if TYPE_CHECKING:
         CircuitBreakerOpen,
         ErrorType,
         MaxRetriesExceeded,
+        NonRetryableError,
         VerifierUnavailable,
     )
     from agentraft_ray.events import Event, EventType
-    from agentraft_ray.limits import Budget, FreshCalibration, Limits, RetryPolicy
+    from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
     from agentraft_ray.pipeline import AheadBy, Criticality, Pipeline, Step, StepContext, Task, step
     from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
@@ -43,9 +44,11 @@ else:
             "checkpoint.base": "CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
             "config": "AgentRaftConfig",
-            "errors": "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded VerifierUnavailable",
+            "errors": (
+                "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded NonRetryableError VerifierUnavailable"
+            ),
             "events": "Event EventType",
-            "limits": "Budget FreshCalibration Limits RetryPolicy",
+            "limits": "Budget FreshCalibration Limits Price RetryPolicy",
             "pipeline": "AheadBy Criticality Pipeline Step StepContext Task step",
             "result": "RunResult StepRun",
             "runtime.coordinator": "Coordinator RunHandle",
@@ -90,7 +93,9 @@ __all__ = [
     "Limits",
     "MaxRetriesExceeded",
     "MockVerifier",
+    "NonRetryableError",
     "Pipeline",
+    "Price",
     "RedisCheckpointStore",
     "RetryPolicy",
     "RulesVerifier",

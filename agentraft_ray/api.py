@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import warnings
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Undecided
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Price, Undecided
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.providers.connections import guard_process
 from agentraft_ray.runtime.child_runs import ChildRuns
@@ -32,6 +32,7 @@ from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.threads import StepThreads
 from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.prices import checked_prices
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
 
@@ -75,6 +76,7 @@ def wrap(
     on_open: OnOpen = "park",
     outage_s: float = 900.0,
     budget: Budget | None = None,
+    prices: Mapping[str, Price] | None = None,
     require_model: bool = False,
     require_calibration: FreshCalibration | None = None,
     max_rollback_depth: int = ROLLBACK_DEPTH,
@@ -105,6 +107,9 @@ def wrap(
         outage_s: how long a run waits by itself for a service that is away, of a step or of a judge. After that it is parked, and
             `resume` tries it again. One that has never answered is waited for at most a minute: its address may be wrong.
         budget: limits of one run over all its attempts, crashes and resumes.
+        prices: prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
+            prices for agents, verifiers and child runs. A name also matches its dated versions. Changing prices does not change the
+            pipeline's fingerprint.
         require_model: refuse (InvalidConfig) to judge HIGH steps by rules alone, instead of warning once.
         require_calibration: refuse to judge HIGH steps by models without a calibration like this: InvalidConfig here, and no verdict
             (the run waits) where one becomes too old during a run.
@@ -149,6 +154,7 @@ def wrap(
         speculate_max=speculate_max,
         keep_rejected=keep_rejected,
         undecided=undecided,
+        prices=checked_prices(prices),
     )
     hook = on_event or given.on_event
     if cluster is not None:
@@ -184,7 +190,7 @@ def coordinator_of(
 
     def child(pipeline: Pipeline) -> Coordinator:
         """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
-        return coordinator_of(compile_pipeline(pipeline, compiled.verifier, RunSettings(limits=compiled.limits)), store, cipher, on_event)
+        return coordinator_of(compile_pipeline(pipeline, compiled.verifier, compiled.child_settings), store, cipher, on_event)
 
     def environment() -> Environment:
         guard_process(ProcessGuard())

@@ -29,6 +29,7 @@ __all__ = [
     "LogCorrupted",
     "LogRewound",
     "MaxRetriesExceeded",
+    "NonRetryableError",
     "OutputMismatch",
     "OutputNotEncodable",
     "OutputUndecided",
@@ -114,6 +115,10 @@ class PayloadTooLarge(AgentRaftError, ValueError):
 
 
 # --- inside of a step ------------------------------------------------------------------------------------------------------
+
+
+class NonRetryableError(AgentRaftError):
+    """An error that fails the step immediately, without retries. Raise it when another attempt cannot succeed."""
 
 
 class CallFailed(AgentRaftError):

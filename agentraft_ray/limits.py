@@ -8,7 +8,7 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Budget", "FreshCalibration", "Limits", "OnOpen", "ProviderLimits", "RetryPolicy", "Undecided"]
+__all__ = ["Budget", "FreshCalibration", "Limits", "OnOpen", "Price", "ProviderLimits", "RetryPolicy", "Undecided"]
 
 OnOpen = Literal["park", "fail"]
 Undecided = Literal["ask", "fail"]
@@ -144,3 +144,39 @@ class ProviderLimits:
         whole = (self.concurrency_max, self.waiting_max, self.failure_threshold)
         if min(whole) < 1 or min(self.call_timeout_s, self.connect_timeout_s, self.thread_idle_s, self.cooldown_s) <= 0:
             raise InvalidConfig(f"limits of a provider take numbers over 0, not {self!r}")
+
+
+@dataclass(frozen=True, slots=True)
+class Price:
+    """The price of a model in US dollars per million tokens.
+
+    Attributes:
+        input: The price of input tokens.
+        output: The price of output tokens, including reasoning tokens.
+        cached_input: The price of input tokens read from the provider's prompt cache. Defaults to `input`.
+        cache_write: The price of input tokens written to the provider's prompt cache. Defaults to `input`.
+
+    >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
+    1.5
+    """
+
+    input: float
+    output: float
+    cached_input: float | None = None
+    cache_write: float | None = None
+
+    def __post_init__(self) -> None:
+        for name in ("input", "output", "cached_input", "cache_write"):
+            value = getattr(self, name)
+            if value is None and name.startswith("cache"):
+                continue
+            if isinstance(value, bool) or not isinstance(value, (int, float)) or not 0 <= value < float("inf"):
+                raise InvalidConfig(f"Price.{name} must be a non-negative number (US dollars per million tokens), got {value!r}.")
+            object.__setattr__(self, name, float(value))
+
+    def of(self, input_tokens: int, output_tokens: int, cache_read_tokens: int = 0, cache_write_tokens: int = 0) -> float:
+        """Return the cost of one call in US dollars. `input_tokens` includes the cache reads and writes."""
+        read = self.input if self.cached_input is None else self.cached_input
+        write = self.input if self.cache_write is None else self.cache_write
+        uncached = max(0, input_tokens - cache_read_tokens - cache_write_tokens)
+        return (uncached * self.input + cache_read_tokens * read + cache_write_tokens * write + output_tokens * self.output) / 1_000_000

@@ -17,7 +17,7 @@ from typing import Any, Literal, Protocol, overload
 
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.identity import idempotency_key
-from agentraft_ray.limits import Undecided
+from agentraft_ray.limits import Price, Undecided
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "Task", "step"]
@@ -83,6 +83,7 @@ class StepContext:
     cost: Cost = FREE
     keys_of: str = field(default="", repr=False)
     host: Any = field(default=None, repr=False, compare=False)
+    prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)  # the table of `wrap(prices=)`
 
     def call(
         self,

@@ -7,7 +7,7 @@ import threading
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 
 __all__ = ["wrap_on"]
 
@@ -21,4 +21,4 @@ def wrap_on(deployment: str, pipeline: Pipeline, parent: CompiledPipeline) -> Cl
         cluster = _clusters.get(deployment)
         if cluster is None:
             cluster = _clusters[deployment] = Cluster.connect(name=deployment)
-    return cluster.coordinator(pipeline, parent.verifier, RunSettings(limits=parent.limits), None)
+    return cluster.coordinator(pipeline, parent.verifier, parent.child_settings, None)

@@ -8,7 +8,9 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from agentraft_ray.agents.adapter import check_release, current_step, prompt_of
+from agentraft_ray.agents.adapter import current_step
+from agentraft_ray.agents.prompts import File, prompt_of, prompt_parts
+from agentraft_ray.agents.releases import check_release
 
 if TYPE_CHECKING:
     from agentraft_ray.agents.adk_agent import adk
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "MADE_FOR",
+    "File",
     "adk",
     "crewai",
     "current_step",
@@ -30,13 +33,14 @@ __all__ = [
     "mcp_tool",
     "openai_agents",
     "prompt_of",
+    "prompt_parts",
     "pydantic_ai",
     "smolagents",
 ]
 
 
 class MadeFor(NamedTuple):
-    """The module of an adapter, and the releases of the package that it is made for: from `first` on, before `below`."""
+    """An adapter's module, and the range of its framework's releases that was tested: from `first` up to, but excluding, `below`."""
 
     module: str
     package: str
@@ -49,7 +53,7 @@ MADE_FOR = {
     "crewai": MadeFor("crewai_agent", "crewai", "1.15", "1.16"),
     "langgraph": MadeFor("langgraph_agent", "langgraph", "1.2", "2"),
     "llama_index": MadeFor("llama_index_agent", "llama-index-core", "0.14", "0.15"),
-    "mcp_tool": MadeFor("mcp_tools", "mcp", "2.4", "3"),
+    "mcp_tool": MadeFor("mcp_tools", "mcp", "2.0", "3"),
     "openai_agents": MadeFor("openai_agent", "openai-agents", "0.28", "0.29"),
     "pydantic_ai": MadeFor("pydantic_ai_agent", "pydantic-ai-slim", "2.75", "3"),
     "smolagents": MadeFor("smolagents_agent", "smolagents", "1.26", "1.27"),
@@ -57,7 +61,7 @@ MADE_FOR = {
 
 
 def __getattr__(name: str) -> Any:
-    """The adapter of that name; its framework is imported now. Raises InvalidConfig for a release that it is not made for."""
+    """Import an adapter and its framework. Raises InvalidConfig if the framework is missing or too old."""
     if name not in MADE_FOR:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     made_for = MADE_FOR[name]

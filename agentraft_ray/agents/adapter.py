@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import inspect
-import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from importlib.metadata import PackageNotFoundError, version
 from threading import Lock
 from typing import Any, NoReturn
 
-from agentraft_ray.errors import CallFailed, InvalidConfig
+from agentraft_ray.agents.prompts import Prompt, prompt_of
+from agentraft_ray.errors import CallFailed
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.verifier.prices import usd_of
+from agentraft_ray.verifier.prices import ModelUsage, usd_of
 from agentraft_ray.verifier.prompt import compact
 
 __all__ = [
     "AgentUnfinished",
     "Prompt",
     "book",
-    "check_release",
     "correction",
     "current_step",
     "may_call",
@@ -31,9 +29,6 @@ __all__ = [
     "tool_recorded_here",
     "within",
 ]
-
-Prompt = Callable[[StepContext], Any]
-"""What an agent is asked, made of the context of its step."""
 
 _QUESTION_CHARS = 1_900
 
@@ -70,13 +65,6 @@ def within(ctx: StepContext) -> Iterator[None]:
         yield
     finally:
         _step.reset(token)
-
-
-def prompt_of(ctx: StepContext) -> str:
-    """The goal of the task, its inputs, and what the steps before this one have returned."""
-    inputs = [f"{name}: {compact(value)}" for name, value in ctx.task.inputs.items()]
-    earlier = [f"{name}: {compact(value)}" for name, value in ctx.outputs.items()]
-    return "\n".join([ctx.task.goal, *inputs, *earlier])
 
 
 def correction(ctx: StepContext) -> str | None:
@@ -160,25 +148,9 @@ def book(provider: str, model: str, tokens_in: int, tokens_out: int, tokens_cach
     """Book what a call of a model has used on the step that runs. `tokens_cached` are among `tokens_in`."""
     ctx = _step.get()
     if ctx is not None:
-        usd = usd_of({}, provider, model, tokens_in, tokens_out, tokens_cached, base_url=base_url)
+        usd = usd_of(ModelUsage(provider, model, tokens_in, tokens_out, tokens_cached, base_url=base_url), ctx.prices)
         with _booking:
             ctx.spend(tokens=tokens_in + tokens_out, usd=usd)
-
-
-def check_release(package: str, first: str, below: str) -> None:
-    """Raises InvalidConfig unless `package` is installed in a release from `first` on and before `below`."""
-    try:
-        found = version(package)
-    except PackageNotFoundError:
-        raise InvalidConfig(f"{package} is not installed: pip install '{package}>={first},<{below}'") from None
-    if not _numbers(first) <= _numbers(found) < _numbers(below):
-        raise InvalidConfig(f"this adapter is made for {package} from {first} to before {below}, and {found} is installed")
-
-
-def _numbers(release: str) -> tuple[int, ...]:
-    """The release as numbers, without what marks it as a preview."""
-    found = re.match(r"\d+(\.\d+)*", release)
-    return tuple(map(int, found[0].split("."))) if found else ()
 
 
 class _StaysHere:

@@ -13,8 +13,8 @@ from agentraft_ray.taxonomy import FREE, Allowance, Cost
 __all__ = ["UNPRICED", "allowance", "exceeded", "fail", "reserve", "share", "used_up"]
 
 UNPRICED = (
-    "Where a price is unknown, no budget is large enough: install agentraft-ray[prices] or pass prices= to the verifier, and set money "
-    "aside with Budget(reserve=Cost(usd=...))"
+    "A call with an unknown price exhausts any budget in dollars. Set the model's price with wrap(prices={'model': Price(...)}), install "
+    "agentraft-ray[prices] for list prices, or reserve an amount per attempt with Budget(reserve=Cost(usd=...))"
 )
 
 

@@ -114,6 +114,7 @@ def _completion(message: Any) -> Completion:
         stop=_STOPS.get(message.stop_reason or "", StopReason.OTHER),
         verdict=calls[0] if is_one_call else None,
         tokens_cached=cached,
+        tokens_cache_write=usage.cache_creation_input_tokens or 0,
         tokens_reasoning=thinking or 0,
         model=message.model or "",
         detail=(getattr(details, "explanation", None) or "") if details is not None else "",

@@ -99,6 +99,8 @@ class Completion:
     tokens_reasoning: int = 0
     model: str = ""
     detail: str = ""
+    tokens_cache_write: int = 0  # included in `tokens_in`
+    service_tier: str | None = None
 
 
 class SdkClient:

@@ -269,4 +269,5 @@ def _completion(response: dict[str, Any]) -> Completion:
         stop=_STOPS.get(response.get("stopReason") or "", StopReason.OTHER),
         verdict=calls[0] if is_one_call else None,
         tokens_cached=cached,
+        tokens_cache_write=usage.get("cacheWriteInputTokens") or 0,
     )

@@ -87,6 +87,8 @@ def _completion(response: Any) -> Completion:
         tokens_out=(usage.completion_tokens or 0) if usage else 0,
         stop=stop,
         tokens_cached=(cached.cached_tokens or 0) if cached else 0,
+        tokens_cache_write=getattr(cached, "cache_write_tokens", None) or 0,  # older SDKs lack the field
+        service_tier=response.service_tier,
         tokens_reasoning=(reasoning.reasoning_tokens or 0) if reasoning else 0,
         model=response.model or "",
         detail=refusal or "",

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.identity import digest_of_parts
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, RetryPolicy, Undecided
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Price, RetryPolicy, Undecided
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
@@ -66,6 +66,7 @@ class RunSettings:
     keep_rejected: bool = False
     undecided: Undecided | None = None  # as the pipeline says
     outage_s: float = 900.0
+    prices: dict[str, Price] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +102,12 @@ class CompiledPipeline:
     plain: CircuitBreaker | None = None
     calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
+    prices: dict[str, Price] = field(default_factory=dict, repr=False)
+
+    @property
+    def child_settings(self) -> RunSettings:
+        """The settings that child runs inherit."""
+        return RunSettings(limits=self.limits, prices=self.prices)
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
@@ -156,7 +163,7 @@ def compile_pipeline(
     _check_outputs(pipeline)
     policy = BreakerPolicy(failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
-    return CompiledPipeline(pipeline, plan, verifier, settings.limits, policy, plain, settings.require_calibration)
+    return CompiledPipeline(pipeline, plan, verifier, settings.limits, policy, plain, settings.require_calibration, prices=settings.prices)
 
 
 def _verifier_of(step: Step, general: Verifier) -> Verifier:

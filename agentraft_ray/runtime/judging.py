@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,6 +25,7 @@ from agentraft_ray.runtime.step_runner import ends_us
 from agentraft_ray.taxonomy import APPROVAL_NEEDED, APPROVAL_NOT_NEEDED, FREE, Allowance, Cost, VerificationResult
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
+from agentraft_ray.verifier.prices import pipeline_prices
 
 __all__ = ["RunningVerdict", "follow", "judge", "opinions", "waits_long"]
 
@@ -67,6 +69,7 @@ async def verdict_about(
     With `previous`, by another mechanism than that: None if there is none, but a suspect is then judged by the same one again.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
+    priced = pipeline_prices.set(compiled.prices)
     try:
         try:
             asked = request()  # in here, because decoding an output is a matter of the user's types
@@ -89,6 +92,9 @@ async def verdict_about(
         if ends_us(error):
             raise
         return checked(fault(error, described(error), verifier.name, spending))
+    finally:
+        with suppress(ValueError):  # an abandoned coroutine is closed in another context
+            pipeline_prices.reset(priced)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
     return verdict if is_suspect else await with_approval(verdict, asked.step, lambda: request().output)

@@ -407,6 +407,7 @@ class SpeculativeSteps:
             asked.lineage if is_first else 0,
             sample,
             keys_of=asked.keys_of,
+            prices=compiled.prices,
         )
         running = RunningStep(self._runner, self.call, compiled.functions[step % compiled.plan.width], context, None)
         self._running.add(running)
@@ -457,6 +458,7 @@ class StepRunner:
             asked.sample,
             FREE,
             asked.keys_of,
+            prices=compiled.prices,
         )
         return RunningStep(self, asked.call, compiled.functions[step % plan.width], context, asked.timeout_s, host, asked.recorded)
 

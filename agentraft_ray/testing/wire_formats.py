@@ -41,6 +41,7 @@ class Reply:
     refusal: str = ""
     tokens: tuple[int, int] = (120, 30)
     tokens_cached: int = 0
+    tokens_cache_write: int = 0
     tokens_reasoning: int = 0
     status: int = 200
     code: str = ""
@@ -107,7 +108,7 @@ def _openai_success(reply: Reply, asked: Asked) -> dict[str, Any]:
             "prompt_tokens": tokens_in,
             "completion_tokens": tokens_out,
             "total_tokens": tokens_in + tokens_out,
-            "prompt_tokens_details": {"cached_tokens": reply.tokens_cached},
+            "prompt_tokens_details": {"cached_tokens": reply.tokens_cached, "cache_write_tokens": reply.tokens_cache_write},
             "completion_tokens_details": {"reasoning_tokens": reply.tokens_reasoning},
         },
     }
@@ -144,10 +145,10 @@ def _anthropic_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "stop_sequence": None,
         "stop_details": {"type": "refusal", "category": None, "explanation": reply.refusal} if reply.refusal else None,
         "usage": {
-            "input_tokens": reply.tokens[0] - reply.tokens_cached,
+            "input_tokens": reply.tokens[0] - reply.tokens_cached - reply.tokens_cache_write,
             "output_tokens": reply.tokens[1],
             "cache_read_input_tokens": reply.tokens_cached,
-            "cache_creation_input_tokens": 0,
+            "cache_creation_input_tokens": reply.tokens_cache_write,
             "output_tokens_details": {"thinking_tokens": reply.tokens_reasoning},
         },
     }
@@ -184,10 +185,11 @@ def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
         "output": {"message": {"role": "assistant", "content": content}},
         "stopReason": reply.stop or ("tool_use" if calls else "end_turn"),
         "usage": {
-            "inputTokens": tokens_in - reply.tokens_cached,
+            "inputTokens": tokens_in - reply.tokens_cached - reply.tokens_cache_write,
             "outputTokens": tokens_out,
             "totalTokens": tokens_in + tokens_out,
             "cacheReadInputTokens": reply.tokens_cached,
+            "cacheWriteInputTokens": reply.tokens_cache_write,
         },
         "metrics": {"latencyMs": 5},
     }

@@ -1,77 +1,141 @@
-"""The cost of a model's calls. A price comes from the user's table, else from genai-prices (extra ``prices``), or it is unknown."""
+"""The cost of model calls. A price comes from the user's table, else from genai-prices (extra ``prices``), or it is unknown."""
 
 from __future__ import annotations
 
 import contextlib
 import importlib.util
-from collections.abc import Mapping
+import re
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
+from types import MappingProxyType
 from typing import Any
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.limits import Price
 from agentraft_ray.providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
 
-__all__ = ["OWN_CALL", "Billing", "Price", "PriceTable", "usd_of"]
+__all__ = ["OWN_CALL", "Billing", "ModelUsage", "Price", "PriceTable", "checked_prices", "load_catalogue", "pipeline_prices", "usd_of"]
 
-_PER = 1_000_000
-_CATALOGUE_NAMES = {"bedrock": "aws", "gemini": "google"}  # providers that genai-prices knows under another name
+_STANDARD_TIERS = frozenset({"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"})
+_BEDROCK_ID = re.compile(
+    r"(?:[a-z-]+\.)?(?P<unrouted>(?:ai21|amazon|anthropic|cohere|deepseek|google|meta|mistral|openai|qwen|writer)\."
+    r"(?P<name>[a-z].*?)(?:-v\d+(?::\d+)?)?)"
+)
+_DATE_SUFFIX = re.compile(r"[-@](?:\d{4}-\d{2}-\d{2}|\d{8}|[01]\d[0-3]\d|00\d|latest)$")
+
+PriceTable = Mapping[str, Price]
+"""Prices by model name, or by ``provider:model``."""
+
+pipeline_prices: ContextVar[PriceTable] = ContextVar("agentraft_pipeline_prices", default=MappingProxyType({}))
+"""The table of ``wrap(prices=)`` while a verifier of that pipeline runs."""
 
 
 @dataclass(frozen=True, slots=True)
-class Price:
-    """US dollars per million tokens. `cached_input` is for tokens that the provider had in its own cache; None: as for all others.
+class ModelUsage:
+    """The token usage of one model call.
 
-    >>> Price(input=1.0, output=5.0).of(1_000_000, 100_000)
-    1.5
+    Attributes:
+        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is inferred from `model`.
+        model: The model's name, preferably as the response reports it.
+        input_tokens: All input tokens, including cache reads and cache writes.
+        output_tokens: All output tokens, including reasoning tokens.
+        cache_read_tokens: The input tokens that were read from the provider's prompt cache.
+        cache_write_tokens: The input tokens that were written to the provider's prompt cache.
+        service_tier: The tier that served the call, such as "priority" or "flex".
+        base_url: The URL that the client sends requests to. If it is set, it decides which list price applies instead of `provider`.
+            Gateways and self-hosted servers have no list price.
+        requested_model: The model's name in the request, if it may differ from `model`, as the alias of a gateway does.
     """
 
-    input: float
-    output: float
-    cached_input: float | None = None
-
-    def __post_init__(self) -> None:
-        if not all(0 <= one < float("inf") for one in (self.input, self.output, self.cached_input or 0.0)):
-            raise InvalidConfig(f"prices are numbers from 0 up, in US dollars per million tokens, not {self!r}")
-
-    def of(self, tokens_in: int, tokens_out: int, tokens_cached: int = 0) -> float:
-        """US dollars for one call; `tokens_cached` are among `tokens_in`."""
-        cached = self.input if self.cached_input is None else self.cached_input
-        return ((tokens_in - tokens_cached) * self.input + tokens_cached * cached + tokens_out * self.output) / _PER
+    provider: str
+    model: str
+    input_tokens: int
+    output_tokens: int
+    cache_read_tokens: int = 0
+    cache_write_tokens: int = 0
+    service_tier: str | None = None
+    base_url: str | None = None
+    requested_model: str | None = None
 
 
-PriceTable = Mapping[str, Price]
-"""Prices by model, or by ``provider:model``."""
+def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
+    """Return a copy of a user's price table. Raises InvalidConfig if the table is invalid."""
+    example = "Write prices={'gpt-4o-mini': Price(input=0.15, output=0.60)}."
+    if prices is not None and not isinstance(prices, Mapping):
+        raise InvalidConfig(f"prices must be a mapping from model names to Price, got {type(prices).__name__}. {example}")
+    for name, price in (prices or {}).items():
+        if not isinstance(name, str) or not name or name != name.strip():
+            raise InvalidConfig(f"A key of prices must be a model name or 'provider:model', got {name!r}. {example}")
+        if not isinstance(price, Price):
+            raise InvalidConfig(f"prices[{name!r}] must be a Price, got {type(price).__name__}. {example}")
+    return dict(prices or {})
 
 
-def usd_of(
-    table: PriceTable,
-    provider: str,
-    model: str,
-    tokens_in: int,
-    tokens_out: int,
-    tokens_cached: int = 0,
-    *,
-    base_url: str | None = None,
-) -> float | None:
-    """The price of a call in US dollars; None if unknown, never 0 for that reason.
+def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
+    """Return the cost of a call in US dollars, or None if it is unknown.
 
-    `base_url` = where the call goes, if not to the provider itself: a server of one's own has no list price.
+    The first table that has the model wins, for every service tier. List prices come last.
     """
-    own = table.get(f"{provider}:{model}") or table.get(model)
+    models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
+    own = next((table[key] for table in tables if table for key in _keys(usage.provider, models) if key in table), None)
+    if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
+        return 0.0 if own is not None and not own.input + own.output else None
     if own is not None:
-        return own.of(tokens_in, tokens_out, tokens_cached)
+        return own.of(usage.input_tokens, usage.output_tokens, usage.cache_read_tokens, usage.cache_write_tokens)
+    return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
+
+
+def _keys(provider: str, models: list[str]) -> Iterator[str]:
+    """Yield the keys under which a user may have listed a model, most specific first."""
+    names = [*models, *(model.rpartition("/")[2] for model in models)]
+    for found in [_BEDROCK_ID.fullmatch(name) for name in names]:
+        names += found.group("unrouted", "name") if found else ()
+    for name in dict.fromkeys([*names, *(_DATE_SUFFIX.sub("", name) for name in names)]):
+        yield f"{provider}:{name}"
+        yield name
+
+
+def _list_price(usage: ModelUsage, model: str) -> float | None:
     catalogue = _catalogue()
     if catalogue is None:
         return None
-    where = {"provider_api_url": base_url} if base_url else {"provider_id": _CATALOGUE_NAMES.get(provider, provider)}
+    tier = (usage.service_tier or "").lower()
+    context = None if tier in _STANDARD_TIERS else {"service_tier": tier}
+    model = model.removeprefix("models/")
     try:
-        usage = catalogue.Usage(input_tokens=tokens_in, output_tokens=tokens_out, cache_read_tokens=tokens_cached)
-        return float(catalogue.calc_price(usage, model, **where).total_price) or None  # a model without a price comes out at 0
+        tokens = catalogue.Usage(
+            input_tokens=usage.input_tokens,
+            output_tokens=usage.output_tokens,
+            cache_read_tokens=usage.cache_read_tokens,
+            cache_write_tokens=usage.cache_write_tokens,
+        )
+        found = catalogue.calc_price(tokens, model, price_context=context, **_seller(usage, model))
     except (LookupError, ValueError):
         return None
+    if context and not _has_tier(found, tier):
+        return None
+    return float(found.total_price) or None  # a model without a price comes out at 0
+
+
+def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
+    """Return the arguments of `calc_price` that select a provider."""
+    if usage.base_url:
+        return {"provider_api_url": usage.base_url}
+    if usage.provider:
+        return {"provider_id": usage.provider}
+    if _BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
+        return {"provider_id": "aws"}
+    return {"provider_id": "litellm"} if "/" in model else {}  # this pseudo-provider reads names such as "openai/gpt-5"
+
+
+def _has_tier(found: Any, tier: str) -> bool:
+    """Return True if the catalogue has a price for this tier. Otherwise it silently returns the standard price."""
+    is_own = any(found.model is model for model in found.provider.models)  # a reseller's fallback ignores the tier
+    return is_own and any(variant.when == {"service_tier": tier} for variant in found.model.price_variants or ())
 
 
 async def load_catalogue() -> None:
@@ -105,7 +169,7 @@ class Billing:
         self._provider = provider
         self._model = model
         self._max_tokens = max_tokens
-        self._prices: Mapping[str, Price] = dict(prices or {})
+        self._prices = checked_prices(prices)
         self._base_url = base_url
 
     async def most(self, prompt: str) -> Cost:
@@ -113,7 +177,7 @@ class Billing:
         if self._provider != OWN_CALL:
             await load_catalogue()
         tokens_in = len(prompt.encode("utf-8", "replace")) // _BYTES_PER_TOKEN_MIN + 1
-        return Cost(tokens_in + self._max_tokens, self._usd(self._model, tokens_in, self._max_tokens, 0))
+        return Cost(tokens_in + self._max_tokens, self._usd(Completion("", tokens_in, self._max_tokens)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:
         """The cost of a call that ended with `answer` (a completion, a text, a fault); None if unknown."""
@@ -122,15 +186,11 @@ class Billing:
         if not isinstance(answer, Completion) or not answer.tokens_in + answer.tokens_out:
             said = answer.text if isinstance(answer, Completion) else answer if isinstance(answer, str) else ""
             return Cost((len(prompt) + len(said)) // _CHARS_PER_TOKEN, None)
-        tokens = (answer.tokens_in, answer.tokens_out, answer.tokens_cached)
-        names = [answer.model or self._model, self._model]  # a dated version may have answered for the one that was asked
-        prices = (self._usd(name, *tokens) for name in sorted(names, key=self._has_list_price_only))
-        return Cost(answer.tokens_in + answer.tokens_out, next((usd for usd in prices if usd is not None), None))
+        return Cost(answer.tokens_in + answer.tokens_out, self._usd(answer))
 
-    def _has_list_price_only(self, model: str) -> bool:
-        return self._prices.keys().isdisjoint((model, f"{self._provider}:{model}"))
-
-    def _usd(self, model: str, tokens_in: int, tokens_out: int, tokens_cached: int) -> float | None:
-        if self._provider == OWN_CALL and not self._prices:
+    def _usd(self, answer: Completion) -> float | None:
+        tables = (self._prices, pipeline_prices.get())
+        if self._provider == OWN_CALL and not any(tables):
             return None
-        return usd_of(self._prices, self._provider, model, tokens_in, tokens_out, tokens_cached, base_url=self._base_url)
+        tokens = (answer.tokens_in, answer.tokens_out, answer.tokens_cached, answer.tokens_cache_write)
+        return usd_of(ModelUsage(self._provider, answer.model, *tokens, answer.service_tier, self._base_url, self._model), *tables)

@@ -52,6 +52,13 @@ async def test_tokens_are_counted_alike_whatever_the_provider_counts(server: Mod
         assert (answer.tokens_reasoning, answer.model) == (5, config.model)
 
 
+@pytest.mark.parametrize("provider", ["anthropic", "bedrock", "openai"])
+async def test_cache_writes_are_reported(server: ModelServer, provider: str) -> None:
+    server.script = lambda asked: Reply(verdict=PASS, tokens=(120, 30), tokens_cached=20, tokens_cache_write=40)
+    answer = await complete(verifier(server, provider)._config, "system", "user", 10.0)
+    assert (answer.tokens_in, answer.tokens_cached, answer.tokens_cache_write) == (120, 20, 40)
+
+
 @pytest.mark.parametrize(
     ("provider", "header", "value"),
     [

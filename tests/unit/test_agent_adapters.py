@@ -13,26 +13,32 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray.agents import MADE_FOR, current_step
-from agentraft_ray.agents.adapter import check_release, prompt_of, step_function
+from agentraft_ray.agents import MADE_FOR, current_step, prompt_of
+from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents.releases import check_release
 from agentraft_ray.errors import InvalidConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_the_extras_install_the_releases_that_the_adapters_are_made_for() -> None:
+def test_extras_require_the_oldest_tested_release() -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    for _, package, first, below in MADE_FOR.values():
-        extra = extras[re.sub("-(slim|core)$", "", package)]
-        assert f"{package}>={first},<{below}" in extra
+    required = {re.sub(r"\[.*\]", "", requirement) for extra in extras.values() for requirement in extra}
+    assert {f"{package}>={first}" for _, package, first, _ in MADE_FOR.values()} <= required
 
 
-def test_a_release_that_an_adapter_is_not_made_for_is_named() -> None:
+def test_missing_or_old_framework_is_rejected() -> None:
     check_release("pydantic", "2", "3")
-    with pytest.raises(InvalidConfig, match=f"pydantic from 3 to before 4, and {re.escape(version('pydantic'))} is installed"):
+    with pytest.raises(InvalidConfig, match=f"3 or newer, got {re.escape(version('pydantic'))}.*pip install --upgrade 'pydantic>=3'"):
         check_release("pydantic", "3", "4")
-    with pytest.raises(InvalidConfig, match="pip install 'no-such-framework>=1,<2'"):
+    with pytest.raises(InvalidConfig, match="pip install 'no-such-framework>=1'"):
         check_release("no-such-framework", "1", "2")
+
+
+def test_newer_framework_warns_once() -> None:
+    with pytest.warns(UserWarning, match="newer than the releases") as caught:
+        [check_release("pydantic", "1", "2") for _ in range(2)]
+    assert len(caught) == 1
 
 
 def test_an_agent_stays_in_its_process() -> None:

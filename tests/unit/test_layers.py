@@ -71,7 +71,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "coordinator": _TOP | {"api"},
     "__init__": _TOP | {"api", "coordinator"},
     "testing": _TOP | {"api", "coordinator", "__init__", "agents", "ledger"},
-    "agents": _RUNTIME,
+    "agents": _TOP,
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "ledger"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "ledger", "cluster"},
@@ -157,7 +157,7 @@ SDK = {
     "step",
     "wrap",
 }
-OURS = {"AheadBy", "Budget", "Cost", "FreshCalibration", "Limits", "RunHandle"}
+OURS = {"AheadBy", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle"}
 
 
 class Import(NamedTuple):

@@ -11,7 +11,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import Completion, LLMVerifier, Price, Spending, TieredVerifier
 from agentraft_ray.verifier.base import ask
-from agentraft_ray.verifier.prices import Billing, usd_of
+from agentraft_ray.verifier.prices import Billing, ModelUsage, usd_of
 from tests.unit.judges import PRICES, Model, judge, request, says
 
 LIST_PRICES = {
@@ -24,28 +24,28 @@ LIST_PRICES = {
 
 @pytest.mark.parametrize(("where", "usd"), LIST_PRICES.items(), ids=lambda one: one[0] if isinstance(one, tuple) else "")
 def test_list_prices_are_known_for_every_provider(where: tuple[str, str], usd: float) -> None:
-    found = usd_of({}, *where, 1_000, 100)
+    found = usd_of(ModelUsage(*where, 1_000, 100))
     assert found == pytest.approx(usd, rel=0.5)  # providers change their prices
 
 
 def test_what_nobody_knows_is_none() -> None:
-    assert usd_of({}, "openai", "a-model-of-our-own", 10, 10) is None
-    assert usd_of({}, "nobody", "gpt-4o-mini", 10, 10) is None
-    assert usd_of({}, "openai", "gpt-4o-mini", 10, 10, base_url="http://localhost:8000/v1") is None
+    assert usd_of(ModelUsage("openai", "a-model-of-our-own", 10, 10)) is None
+    assert usd_of(ModelUsage("nobody", "gpt-4o-mini", 10, 10)) is None
+    assert usd_of(ModelUsage("openai", "gpt-4o-mini", 10, 10, base_url="http://localhost:8000/v1")) is None
 
 
 def test_ones_own_prices_come_first_also_by_provider_and_for_what_is_free() -> None:
     table = {"gpt-4o-mini": Price(1.0, 2.0), "bedrock:gpt-4o-mini": Price(0.0, 0.0), "cached": Price(10.0, 0.0, cached_input=1.0)}
-    assert usd_of(table, "openai", "gpt-4o-mini", 1_000_000, 500_000) == 2.0
-    assert usd_of(table, "bedrock", "gpt-4o-mini", 1_000_000, 500_000) == 0.0
-    assert usd_of(table, "openai", "cached", 1_000_000, 0, 900_000) == pytest.approx(1.9)
+    assert usd_of(ModelUsage("openai", "gpt-4o-mini", 1_000_000, 500_000), table) == 2.0
+    assert usd_of(ModelUsage("bedrock", "gpt-4o-mini", 1_000_000, 500_000), table) == 0.0
+    assert usd_of(ModelUsage("openai", "cached", 1_000_000, 0, 900_000), table) == pytest.approx(1.9)
 
 
 def test_without_the_package_list_prices_are_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     from agentraft_ray.verifier import prices
 
     monkeypatch.setattr(prices, "_catalogue", lambda: None)
-    assert usd_of({}, "openai", "gpt-4o-mini", 10, 10) is None
+    assert usd_of(ModelUsage("openai", "gpt-4o-mini", 10, 10)) is None
 
 
 @pytest.mark.parametrize("price", [(-1.0, 0.0), (math.nan, 0.0), (0.0, math.inf), (1.0, 1.0, -1.0)])
@@ -139,7 +139,7 @@ async def test_a_model_without_a_known_price_may_be_asked_under_a_money_budget_o
     verifier = judge(model, prices={})
     refused = await verifier.verify(request(spending=Spending(Allowance(usd=5.0))))
     assert refused.short_of == "usd"
-    assert "install agentraft-ray[prices] or pass prices= to the verifier" in refused.reasoning
+    assert "wrap(prices=" in refused.reasoning
     assert model.asked == 0
     assert (await verifier.verify(request(spending=Spending(Allowance(usd=5.0, unpriced=True))))).passed
 
