@@ -80,10 +80,10 @@ class CoordinatorRecorder:
         self._run_id = run_id
         self._call = call
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallAcknowledged | None:
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
         """See `Recorder`."""
         answer: CallAcknowledged | None = decode(
-            await self._ask("record", encode(StepCalled(self._call, 0, made, cost))), CallAcknowledged | None
+            await self._ask("record", encode(StepCalled(self._call, 0, made, cost, sequence))), CallAcknowledged | None
         )
         return answer
 
@@ -92,9 +92,9 @@ class CoordinatorRecorder:
         record: CallRecorded | None = decode(await self._ask("recorded", position), CallRecorded | None)
         return record
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
         """See `Recorder`."""
-        return await self._children().run(pipeline, task, run_id, budget, self._run_id)
+        return await self._children().run(pipeline, task, run_id, budget, self._run_id, retries=retries)
 
     async def _ask(self, method: str, what: bytes | int) -> bytes:
         pause_s = _PAUSE_S
@@ -267,20 +267,24 @@ class WorkerActor(LongPollActor):
         running = request.running = self._runner.prepare(work.command, request.definition, work.run_id, task, outputs, near, request)
         if self._ends_after_s is None or running.timeout_s is None:
             return running.run()
-        return self._watched(running.run(), running.timeout_s, self._ends_after_s)
+        return self._watched(running, self._ends_after_s)
 
-    async def _watched(
-        self, work: Awaitable[StepReturned | SpeculationReturned | StepRaised], timeout_s: float, grace_s: float
-    ) -> StepReturned | SpeculationReturned | StepRaised:
-        """Run it under a watchdog that ends this process if the step has not stopped: it may block this loop, or hang in its thread."""
-        watch = threading.Timer(timeout_s + grace_s, self._leave, (1,))
-        watch.daemon = True
-        watch.start()
+    async def _watched(self, running: RunningStep | SpeculativeSteps, grace_s: float) -> StepReturned | SpeculationReturned | StepRaised:
+        """Run a step under a watchdog that ends this process if it has not stopped: it may block this loop, or hang in its thread."""
+        stopped = threading.Event()
+
+        def watch() -> None:
+            while (left_s := (running.left_s() or 0.0) + grace_s) > 0.0:  # an outage stops the step's clock
+                if stopped.wait(left_s):
+                    return
+            self._leave(1)
+
+        threading.Thread(target=watch, name="agentraft step watchdog", daemon=True).start()
         try:
-            return await work
+            return await running.run()
         finally:
             if not self._threads.overdue:
-                watch.cancel()
+                stopped.set()
                 self._is_doomed = False
 
     def _accepts(self) -> bool:
@@ -289,8 +293,8 @@ class WorkerActor(LongPollActor):
     def waits(self, request: Request) -> None:
         """The clock of an async step rings from here on; most are done before they would need one."""
         running: RunningStep | SpeculativeSteps | None = request.running
-        if isinstance(running, RunningStep) and running.is_async and (left_s := running.left_s()) is not None:
-            request.timer = asyncio.get_running_loop().call_later(left_s, self.end_step, request, running)
+        if isinstance(running, RunningStep) and running.is_async:
+            running.watch_timeout()
 
     def lends(self, step: object, waits: bool) -> None:
         """See `Lender`."""
@@ -336,7 +340,7 @@ class WorkerActor(LongPollActor):
     def end_step(self, request: Request, running: RunningStep) -> None:
         """The step has timed out, or waits for people: tell the coordinator, and stop the step if possible."""
         if (
-            self._ends_after_s is not None and not running.is_asking
+            self._ends_after_s is not None and not running.is_suspended
         ):  # this process may be about to end: what waits here is better off elsewhere
             self._is_doomed = True
             self._forget(self._jobs.take_back())

@@ -20,7 +20,6 @@ __all__ = [
     "CallRejected",
     "CircuitBreakerOpen",
     "DurabilityUnverified",
-    "EffectUnclear",
     "ErrorType",
     "FingerprintMismatch",
     "ForeignKey",
@@ -122,16 +121,18 @@ class NonRetryableError(AgentRaftError):
 
 
 class CallFailed(AgentRaftError):
-    """What a step has called through its context has raised; that is the cause, unless this comes from the log. Fields: call, kind (class
-    of what was raised)."""
+    """A function called with `ctx.call` or `ctx.once`, or a child run, failed.
+
+    `__cause__` is the original exception. On replay it has the same class, text and plain attributes, but no traceback.
+
+    Attributes:
+        call: The name of the call.
+        kind: The class name of the original exception.
+    """
 
 
 class CallRejected(CallFailed):
     """The verifier of a call does not pass what it returned. Fields: call, error_type (its class, as text), hint (for the next try)."""
-
-
-class EffectUnclear(CallFailed):
-    """Another step of the run is doing the same thing right now. Fields: call."""
 
 
 # --- how a run can end badly (raised by run_or_raise only) -----------------------------------------------------------------

@@ -113,6 +113,8 @@ class Limits:
     idempotency_ttl_s: int = 30 * 24 * 3600  # their tombstones stay this long
     result_steps_max: int = 10_000  # a result holds the steps of a pipeline up to this length, beyond it reads them from the log
     step_calls_max: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
+    replay_idle_s: float = 2.0  # how long a replay waits for the step to request the next recorded call before skipping it
+    outage_retry_s: float = 60.0  # how long a call retries an unavailable service in place before its step is suspended
     step_threads_max: int = 32  # threads for sync steps; a hanging one keeps its place
     remembered_runs_max: int = 10_000  # unfinished runs of which a coordinator knows how far their logs had come
     mirror_wait_s: float = 5.0  # how long a user's own checkpoint store may take to follow one append

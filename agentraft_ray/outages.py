@@ -21,7 +21,7 @@ import msgspec
 
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["SCOPE", "Outage", "duration_s", "outage_of", "retry_after_s"]
+__all__ = ["SCOPE", "Outage", "causes_of", "duration_s", "endpoint_of", "http_response_of", "outage_of", "retry_after_s"]
 
 SCOPE = "outage:"
 """What the scope begins with by which breakers let one run try a service for all that wait for it."""
@@ -40,6 +40,11 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     endpoint: str = ""
     retry_after_s: float | None = None
     has_answered: bool = False
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether waiting cannot help, because the key is invalid or the model is unknown."""
+        return self.kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST)
 
 
 # What an exception says by its class: the kind of fault, and whether the request may have been sent. None: what caused it says more.
@@ -153,13 +158,13 @@ def outage_of(error: BaseException) -> Outage | None:
         return _outage_of_group(error)
     found: tuple[BaseException, _Meaning] | None = None
     endpoint = ""
-    for one in _causes(error):
+    for one in causes_of(error):
         if isinstance(one, BaseExceptionGroup):
             return _outage_of_group(one)
         if isinstance(one, ssl.SSLCertVerificationError):
             return None
-        endpoint = endpoint or _endpoint(one)
-        answer = _answer(one)
+        endpoint = endpoint or endpoint_of(one)
+        answer = http_response_of(one)
         if answer is not None:
             return _refusal(one, *answer, endpoint)
         meaning = _meaning(one)
@@ -170,7 +175,7 @@ def outage_of(error: BaseException) -> Outage | None:
     if found is None:
         return None
     kind, was_sent = found[1]
-    return Outage(kind, was_sent is False, endpoint or _endpoint(found[0]))
+    return Outage(kind, was_sent is False, endpoint or endpoint_of(found[0]))
 
 
 def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
@@ -184,7 +189,7 @@ def _outage_of_group(group: BaseExceptionGroup[BaseException]) -> Outage | None:
     return msgspec.structs.replace(worst, retry_after_s=max(waits, default=None))
 
 
-def _causes(error: BaseException) -> Iterator[BaseException]:
+def causes_of(error: BaseException) -> Iterator[BaseException]:
     """The exception and what led to it, the last one first."""
     seen: set[int] = set()
     following: Any = error
@@ -231,7 +236,7 @@ def _grpc_status(error: BaseException) -> str:
         return ""
 
 
-def _answer(error: BaseException) -> tuple[int, Any] | None:
+def http_response_of(error: BaseException) -> tuple[int, Any] | None:
     """The HTTP status in an exception, and the object that has its headers."""
     response = _read(error, "response")
     if isinstance(response, Mapping):  # botocore
@@ -274,7 +279,7 @@ def _is_status(value: Any) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool) and 400 <= value < 600
 
 
-def _endpoint(error: BaseException) -> str:
+def endpoint_of(error: BaseException) -> str:
     """Host and port that the request was for."""
     holders = (_read(error, "request"), error, _read(error, "response"), _read(error, "request_info"))
     url = next(filter(None, (_read(one, "url") for one in holders)), None)

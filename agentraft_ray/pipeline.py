@@ -39,11 +39,15 @@ class Criticality(str, Enum):
 
 @dataclass(frozen=True)
 class Task:
-    """What a run is to do. `inputs` must be plain data; `id` is the run id unless another one is given."""
+    """What a run is to do. `inputs` must be plain data; `id` is the run id unless another one is given.
+
+    `parent` is set by `StepContext.run` to the id of the run that started this one.
+    """
 
     goal: str
     inputs: dict[str, Any] = field(default_factory=dict)
     id: str = field(default_factory=lambda: uuid.uuid4().hex[:12])
+    parent: str = field(default="", repr=False, compare=False, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,10 +93,12 @@ class StepContext:
         self,
         fn: Callable[..., Any],
         *args: Any,
+        kwargs: Mapping[str, Any] | None = None,
         verify: AnyVerifier | None = None,
         timeout_s: float | None = None,
         name: str | None = None,
         key: str | None = None,
+        on_outage: Literal["wait", "raise"] = "wait",
     ) -> Any:
         """``fn(*args)``, judged and recorded once: ``page = await ctx.call(fetch, url)``. In a `def` step it blocks and returns the value.
 
@@ -114,10 +120,10 @@ class StepContext:
             TypeError: the call has no name, or an argument has no stable identity.
         """
         if self.host is None:  # a step that is called by hand, as in its tests
-            return _by_hand(fn, args)
-        return self.host.calls.call(fn, args, verify, timeout_s, name, key)
+            return _by_hand(partial(fn, **kwargs or {}), args)
+        return self.host.journal.call(fn, args, kwargs or {}, verify=verify, timeout_s=timeout_s, name=name, key=key, on_outage=on_outage)
 
-    def once(self, name: str, fn: Callable[..., Any], *args: Any, keyed: bool = False) -> Any:
+    def once(self, name: str, fn: Callable[..., Any], *args: Any, kwargs: Mapping[str, Any] | None = None, keyed: bool = False) -> Any:
         """An effect that happens once in the run: ``receipt = await ctx.once("pay invoice 7", pay, 120)``. In a `def` step it blocks.
 
         `name` identifies the effect in the whole run: over retries, rejections, rollbacks, crashes and forks it happens once, and later
@@ -131,12 +137,11 @@ class StepContext:
         Raises:
             CallFailed: `fn` raised; later attempts get the same error, unless it is `keyed` or its service was not even reached. Also for
                 the name of an effect that happened with other arguments.
-            EffectUnclear: another step of the run is doing it right now.
             InvalidPipeline: the step votes or is `pure`.
         """
         if self.host is None:
-            return _by_hand(partial(fn, idempotency_key=self.idempotency_key) if keyed else fn, args)
-        return self.host.calls.once(name, fn, args, keyed)
+            return _by_hand(partial(fn, **kwargs or {}, **{"idempotency_key": self.idempotency_key} if keyed else {}), args)
+        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed)
 
     def ask(
         self,
@@ -167,7 +172,7 @@ class StepContext:
         """
         if self.host is None:
             raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
-        return self.host.calls.ask(question, options, schema, default, within_s, key)
+        return self.host.journal.ask(question, options, schema, default, within_s, key)
 
     def now(self) -> Any:
         """Seconds since the epoch, as a recorded call: ``await ctx.now()`` gives the same time again after a crash."""
@@ -197,7 +202,7 @@ class StepContext:
         """
         if self.host is None:
             raise AgentRaftError(f"a step cannot run pipeline {pipeline.name!r} outside of a run")
-        return self.host.calls.run(pipeline, task)
+        return self.host.journal.run(pipeline, task)
 
     @property
     def is_retry(self) -> bool:

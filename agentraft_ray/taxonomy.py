@@ -150,6 +150,7 @@ class FailureCause(str, Enum):
     """Why an attempt ended without an output that could be judged."""
 
     RAISED = "raised"
+    NON_RETRYABLE = "non_retryable"
     TIMED_OUT = "timed_out"
     NOT_ENCODABLE = "not_encodable"
     TOO_LARGE = "too_large"

@@ -44,13 +44,13 @@ class ClusterCoordinator(Coordinator):
         """Another one of the same pipeline, without a hook, for use on another event loop at the same time."""
         return ClusterCoordinator(self.cluster, self.compiled, self._make_environment, None)
 
-    async def run(self, task: Task, *, run_id: str | None = None) -> RunResult:
+    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult:
         """See `Coordinator.run`. The run continues on the cluster when this is cancelled, or when a program ends that has joined it.
 
         Where the cluster is closed meanwhile, the result waits.
         """
         with waits_for_run():
-            return await self._follow(task, run_id_of(task, run_id), self._on_event)
+            return await self._follow(task, run_id_of(task, run_id), self._on_event, budget)
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
         """`run` for programs without an event loop."""
@@ -126,17 +126,17 @@ class ClusterCoordinator(Coordinator):
         await super()._decide(run_id, kind, step, by, note)
         await self.cluster.background.wait(self.cluster.look(run_id))
 
-    async def _follow(self, task: Task, run_id: str, hook: EventHook | None) -> RunResult:
+    async def _follow(self, task: Task, run_id: str, hook: EventHook | None, budget: Budget | None = None) -> RunResult:
         """From the caller's loop, on which its hook is called too."""
         sink = _sink(hook)
-        return await _flushed(self.cluster.background.wait(self._follow_here(task, run_id, _relay(sink))), sink)
+        return await _flushed(self.cluster.background.wait(self._follow_here(task, run_id, _relay(sink), budget)), sink)
 
-    async def _follow_here(self, task: Task, run_id: str, hook: EventHook | None) -> RunResult:
+    async def _follow_here(self, task: Task, run_id: str, hook: EventHook | None, budget: Budget | None = None) -> RunResult:
         """On the cluster's loop."""
         check_run_id(run_id)
         cluster = self.cluster
         try:
-            subscriber = await cluster.begin(self.compiled, run_id, task, _sink(hook), until_waiting=True)
+            subscriber = await cluster.begin(self.compiled, run_id, task, _sink(hook), until_waiting=True, budget=budget)
             return await cluster.end(subscriber)
         except StoreError as error:
             return cluster.failed(self.compiled, run_id, error)

@@ -68,8 +68,14 @@ def within(ctx: StepContext) -> Iterator[None]:
 
 
 def correction(ctx: StepContext) -> str | None:
-    """What an agent reads about its rejected attempt; the rejected text itself stays out."""
-    return f"An earlier answer was rejected. Do better this time: {ctx.hint}" if ctx.hint else None
+    """Return the message about the step's latest rejection, or None. Errors and timeouts do not change it."""
+    feedback = None if ctx.host is None else ctx.host.journal.feedback
+    return None if feedback is None else describe_rejection(feedback[1])
+
+
+def describe_rejection(hint: str) -> str:
+    """Return the message that tells an agent why its answer was rejected. The rejected text is left out."""
+    return f"An earlier answer was rejected. Do better this time: {hint}"
 
 
 async def may_call(ctx: StepContext, tool: str, arguments: Any) -> bool:

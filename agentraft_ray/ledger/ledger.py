@@ -29,6 +29,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import (
     answer_command,
     approval_command,
+    asking_run,
     cancel_command,
     command_event,
     end_unattended,
@@ -197,7 +198,9 @@ class Ledger:
 
         A `command_id` of the caller's own makes it safe to ask again.
         """
-        await self._answer(run_id, lambda state: answer_command(state, answer, question, by), command_id)
+        await refuse_absent(self.logs, check_run_id(run_id))
+        asking = await asking_run(self.logs, (await self._current(run_id)).state, question)
+        await self._answer(asking.run_id, lambda state: answer_command(state, answer, question, by), command_id)
 
     async def endorse_answer(self, run_id: str, answer: str, *, question: str = "", by: str, command_id: str = "") -> frozenset[str]:
         """As `endorse`, for the answer to a question: everybody who would answer the same."""
@@ -225,10 +228,10 @@ class Ledger:
         async with Owner(self.store, self.limits.lease_ttl_s, "ledger-") as owner:
             return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s)
 
-    async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "") -> None:
+    async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
         """Reopen a failed or cancelled run; see `Coordinator.retry`. It runs when it is resumed."""
         await refuse_absent(self.logs, check_run_id(run_id))
-        await reopen(self.logs, run_id, budget=budget, by=by)
+        await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh)
 
     async def fork(self, run_id: str, step: str, *, new_id: str | None = None, plan: Plan | None = None, new_keys: bool = False) -> str:
         """A new run that shares what `run_id` has done but for `step` and what needs it; its id. It runs when it is resumed.

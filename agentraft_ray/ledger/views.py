@@ -494,18 +494,32 @@ def _failed(_: Plan, record: AttemptFailed) -> dict[str, Any]:
 def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
     if record.question is not None:
         return {"detail": f"asks people: {record.question.text}"}
-    if record.stage == "began":
-        return {"detail": f"{record.name} begins"}
+    if record.kind == "question" and record.stage == "ended":
+        return {"detail": f"received the answer to: {record.name}"}
     took = f" in {record.seconds:.3g} s"
     if record.error is not None:
-        again = ", may be tried again" if record.stage == "void" else ""
+        again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(record.stage, "")
         return {"detail": f"{record.name}{took}{again}: {record.error.message}"}
+    if record.stage in _STAGES:
+        return {"detail": f"{record.name} {_STAGES[record.stage]}"}
     size = 0 if record.output is None else record.output.size
     return {"detail": f"{record.name}{took}: {size:,} bytes" + (f", passed by {record.verifier}" if record.verifier else "")}
 
 
+_STAGES = {
+    "began": "begins",
+    "cancelled": "was cancelled",
+    "interrupted": "was interrupted, and may have happened",
+    "void": "did not happen",
+    "reused": "has already happened; its result was reused",
+    "waived": "was skipped, with a reviewer's approval",
+}
+
+
 def _forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
-    return {"detail": "the last call is made again" if record.ids else "all calls are made again"}
+    return {
+        "detail": "the calls after the last effect will be repeated" if record.rewinds else f"failed calls to repeat: {len(record.paths)}"
+    }
 
 
 def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:

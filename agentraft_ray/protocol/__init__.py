@@ -5,12 +5,13 @@ Events go in, records and commands come out. The host appends the records to the
     plan          what a run has to do: its steps, and the policies that it runs under
     records       what its log holds
     state         what the log says: `RunState` is the fold of the records, and refuses those that cannot follow
+    journal       the part of the state that a step replays
     messages      events and commands
     machine       `RunMachine`, which hosts use
     transitions   which event leads to which rule, depending on the phase of the attempt
     dispatch      rules: from a ready step to a worker and back
     verification  rules: from an output to a commit, a rejection, or a person who decides
-    budget, outage, speculation   rules that these two use
+    budget, calls, outage, speculation   rules that these two use
     run, attempt  what the rules work on: the run with all that is under way, and one attempt at a step
     history, announce             what is remembered of failed attempts; the events for observers
 """

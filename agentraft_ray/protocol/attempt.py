@@ -9,12 +9,12 @@ from typing import TypeVar
 import msgspec
 
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.messages import Verdict
+from agentraft_ray.protocol.messages import CallAcknowledged, Verdict
 from agentraft_ray.protocol.plan import StepSpec
 from agentraft_ray.protocol.records import Certificate, Payload, Wait
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ASKING", "JUDGING", "PERMIT", "RUNNING", "WAITS_OUTSIDE", "Attempt", "Phase", "Speculation", "leader"]
+__all__ = ["ASKING", "JUDGING", "PERMIT", "RUNNING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "Speculation", "leader"]
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ class Phase(Enum):
     RECHECK = "the second verdict about the step that it blames"
     GATE = "a person's leave to run"
     APPROVAL = "a person's approval of its output"
-    ANSWER = "people's answers to its questions"
+    ANSWER = "answers to its questions, or waiting child runs"
     BREAKER = "an open breaker"
     AWAY = "a service that is away"
     BLOCKED = "a verifier that does not answer"
@@ -61,6 +61,16 @@ class Speculation(msgspec.Struct, gc=False, eq=False):
     verdict: Verdict | None = None
     is_sent: bool = False
     is_cost_pending: bool = False
+
+
+class RunningEffect(msgspec.Struct, gc=False, eq=False):
+    """An effect that the execution `call` has begun and not finished. If that execution ends first, the run waits for it until `due`."""
+
+    call: int
+    step: int
+    lineage: int
+    attempt: int
+    due: float | None = None
 
 
 class Attempt(msgspec.Struct, gc=False, eq=False):
@@ -97,6 +107,10 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     unmade: int = 0  # calls that found the service unavailable
     is_probe: bool = False  # it tries whether an open breaker may close
     parked: bool = False  # it has waited for a verifier: asking again does not wake a parked run
+    acknowledged: dict[int, tuple[int, CallAcknowledged]] = {}  # the sequence number and reply of each call's latest `StepCalled`
+    children: tuple[Wait, ...] = ()  # why its child runs wait, while it is suspended
+    children_due: float | None = None
+    is_woken: bool = False  # a wait may have ended while the step was still running
     speculation: list[Speculation] = []
     verdict: Verdict | None = None
 

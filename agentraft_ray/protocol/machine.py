@@ -12,12 +12,13 @@ While an append is in flight, keep feeding and take nothing.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
-from agentraft_ray.protocol import transitions
+from agentraft_ray.protocol import calls, transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
-from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit
+from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit, StepCalled
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
-from agentraft_ray.protocol.run import Encrypt, PermitNow, Run
+from agentraft_ray.protocol.run import EFFECT_GRACE_S, Encrypt, PermitNow, Run
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE
 
@@ -79,6 +80,8 @@ class RunMachine(Run):
             rule = transitions.TRANSITIONS.get((attempt.phase, type(event))) if attempt is not None else None
             if attempt is None or rule is None:
                 self._take_late(event)
+                if type(event) is StepCalled and call.token == self.token:
+                    calls.called_late(self, event)
             else:
                 rule(self, attempt, event)
                 if attempt.calls and not self._records and self.late is FREE and self.state.parked is None:
@@ -87,19 +90,31 @@ class RunMachine(Run):
             self._take_command(event)
         else:
             self._tick()
+        if self.deferred and not self.running_effects:
+            self._run_deferred()
         self._open_attempts()
         self._conclude()
 
-    def drain(self, now: float) -> None:
-        """Release the run: work in progress is cancelled, and the log says that the run waits for a new owner."""
+    def drain(self, now: float, grace_s: float = EFFECT_GRACE_S) -> None:
+        """Release the run: work in progress is cancelled, and the log says that the run waits for a new owner.
+
+        Effects in flight get `grace_s` seconds to finish first.
+        """
         self.now = now
         if self.state.finished is None and not self._is_drained:
-            self._is_drained = True
-            for attempt in list(self.attempts.values()):
-                self.abandon(attempt)
-            self.book_late()
-            if self.state.parked is None:
-                self.persist(RunParked.on([Wait("drained")], now))
+            self.stop_work(self._release, grace_s)
+
+    def _release(self) -> None:
+        self._is_drained = True
+        self.book_late()
+        if self.state.parked is None:
+            self.persist(RunParked.on([Wait("drained")], self.now))
+
+    def _run_deferred(self) -> None:
+        actions, self.deferred = self.deferred, ()
+        for action in actions:
+            if self.state.finished is None and not self._is_drained:
+                action()
 
     # --- records and commands out ------------------------------------------------------------------------------------------
 
@@ -156,7 +171,10 @@ class RunMachine(Run):
         for attempt in self.attempts.values():
             if attempt.due is not None and (earliest is None or attempt.due < earliest):
                 earliest = attempt.due
-        budget = self.policies.budget
+        for effect in self.running_effects.values():
+            if effect.due is not None and (earliest is None or effect.due < earliest):
+                earliest = effect.due
+        budget = None if self.deferred else self.policies.budget
         if budget is not None and budget.seconds is not None and self.state.finished is None and self.state.parked is None:
             end = self.state.admitted_at + self.state.paused_s + budget.seconds
             earliest = end if earliest is None else min(earliest, end)
@@ -165,6 +183,8 @@ class RunMachine(Run):
     @property
     def idle(self) -> bool:
         """No work is in progress: the run has finished, or waits for something outside."""
+        if self.running_effects:
+            return False
         return self.state.finished is not None or all(attempt.phase in WAITS_OUTSIDE for attempt in self.attempts.values())
 
     def waits_for(self, call: Call) -> bool:
@@ -190,14 +210,16 @@ class RunMachine(Run):
     def _open_attempts(self) -> None:
         """Open an attempt at every ready step that has none. Rules only close attempts, and never start one themselves."""
         state, attempts = self.state, self.attempts
-        if not self._is_started or len(attempts) == len(state.ready):
+        if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
         for step in sorted(state.ready) if len(state.ready) > 1 else tuple(state.ready):
-            while step in state.ready and step not in attempts and state.finished is None:  # an attempt may be over at once
+            # An attempt may end immediately.
+            while step in state.ready and step not in attempts and state.finished is None and not self.deferred:
                 transitions.open_attempt(self, step)
 
     def _tick(self) -> None:
-        if transitions.is_over_time(self):
+        self.running_effects = {name: one for name, one in self.running_effects.items() if one.due is None or one.due > self.now}
+        if self.deferred or transitions.is_over_time(self):
             return
         for attempt in list(self.attempts.values()):
             if attempt.due is not None and attempt.due <= self.now and self.attempts.get(attempt.step) is attempt:
@@ -206,6 +228,9 @@ class RunMachine(Run):
 
     def _take_command(self, command: CommandReceived) -> None:
         """A run that was parked instead of started (rewound, poisoned) stays so: an answer to its question does not resume it."""
+        if self.deferred or (command.kind == "cancel" and self.running_effects and command.id not in self.state.commands):
+            self.stop_work(partial(self._take_command, command))  # it stays in the inbox until then, so a crash cannot lose it
+            return
         waits = None if self._is_started else self.state.parked
         transitions.take_command(self, command)
         if waits is not None and self.state.parked is None and self.state.finished is None:
@@ -222,18 +247,21 @@ class RunMachine(Run):
             if attempt.due is not None:
                 attempt.due -= self.now - now
             attempt.away_since = min(attempt.away_since, now)
+        for effect in self.running_effects.values():
+            if effect.due is not None:
+                effect.due -= self.now - now
 
     def _conclude(self) -> None:
         """Finish the run when every step is committed, and park or resume it as its attempts say."""
         state = self.state
-        if state.finished is not None:
+        if state.finished is not None or self.deferred or self._is_drained:
             return
         if state.committed == self.plan.size:
             self.finish("succeeded", None)
             return
         if self.late is not FREE and (self._records or self.policies.budget is not None):
             self.book_late()
-        if not self.attempts:
+        if not self.attempts or self.running_effects:
             return
         is_asking = False
         for attempt in self.attempts.values():
@@ -249,7 +277,7 @@ class RunMachine(Run):
             self._park()
 
     def _park(self) -> None:
-        waits = tuple(sorted({attempt.waits_for for attempt in self.attempts.values() if attempt.waits_for is not None}))
+        waits = tuple(sorted({wait for one in self.attempts.values() for wait in (one.waits_for, *one.children) if wait is not None}))
         if self.state.parked != waits:
             away = [one for one in self.attempts.values() if one.phase is Phase.AWAY]
             since = min([one.away_since for one in away], default=0.0)

@@ -13,7 +13,7 @@ import msgspec
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record
+from agentraft_ray.protocol.records import CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record, Wait
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
 
 __all__ = [
@@ -26,10 +26,13 @@ __all__ = [
     "CancelAttempt",
     "CommandReceived",
     "InnerCall",
+    "KnownEffect",
     "PermitDenied",
     "PermitGranted",
     "Ready",
     "ReleasePermit",
+    "Replay",
+    "ReplayEntry",
     "RunStep",
     "ShutScope",
     "SpeculationReturned",
@@ -109,7 +112,8 @@ class SpeculationReturned(_Event, frozen=True):
 
 class StepRaised(_Event, frozen=True):
     """The step function raised, or its output cannot be stored. `final` = trying again would end alike. `traceback` as in the log.
-    `outage` = the unavailable service, if that is the reason. `given` = id of the inner call whose result the step got last."""
+    `outage` = the unavailable service, if that is the reason, and `waited_s` = how long the step has already waited for it. `causes` = the
+    journal paths of the failed calls that caused the exception."""
 
     call: Call
     cause: FailureCause
@@ -118,11 +122,15 @@ class StepRaised(_Event, frozen=True):
     final: bool = False
     traceback: str = ""
     outage: Outage | None = None
-    given: bytes = b""
+    causes: tuple[bytes, ...] = ()
+    waited_s: float = 0.0
 
 
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Something that a running step has called through its context; the fields as in `CallRecorded`. `data` = the encoded output."""
+    """A journal event that a running step reports. The fields are those of `CallRecorded`, with the encoded output in `data`.
+
+    An effect that has begun before may begin again only if `restarts` is the log position of its latest record.
+    """
 
     id: bytes
     kind: CallKind
@@ -135,22 +143,37 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seconds: float = 0.0
     question: Question | None = None
     used: Cost = FREE
+    path: bytes = b""
+    is_delivered: bool = False
+    is_pinned: bool = False
+    state: bytes | None = None
+    restarts: int = -1
 
 
 class StepCalled(_Event, frozen=True):
-    """A running step has called something. `CallAcknowledged` with this `number` answers when it is stored. Sent twice, it counts once."""
+    """Journal events of a running step. `CallAcknowledged` with the same `number` follows when they are stored.
+
+    An execution has one such message in flight at a time and numbers them with `sequence`, so a repeated message counts once. Only the last
+    event of a message may have the stage "began".
+    """
 
     call: Call
     number: int
     made: tuple[InnerCall, ...]
     cost: Cost = FREE
+    sequence: int = 0
 
 
 class StepAsked(_Event, frozen=True):
-    """The step waits for answers of people, and for nothing else; it was stopped, and starts again when they are there."""
+    """The step was suspended because it only waits for answers or for child runs.
+
+    `children` are the reasons why its child runs wait. `children_due` is when one of them continues automatically (Unix time).
+    """
 
     call: Call
     cost: Cost = FREE
+    children: tuple[Wait, ...] = ()
+    children_due: float | None = None
 
 
 class WorkerLost(_Event, frozen=True):
@@ -214,7 +237,7 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """A command from outside: approve, deny or cancel. `output` and `lineage` bind an approval to what the approver saw."""
+    """A command: approve, deny, answer, wake or cancel. `output` and `lineage` bind an approval to what the approver saw."""
 
     id: str
     kind: str
@@ -245,13 +268,47 @@ AnyEvent = (
 )
 
 
+class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A recorded outcome. `is_inherited` is set if it predates a retry, so that the step may legitimately not request it."""
+
+    path: bytes
+    position: int
+    is_inherited: bool = False
+
+
+class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An effect of a step and the position of its latest record. `path` is empty if a rollback or fork removed it from the journal."""
+
+    id: bytes
+    position: int
+    path: bytes
+    is_over: bool
+    has_failed: bool
+
+
+class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The history that an execution of a step starts from.
+
+    Attributes:
+        entries: The outcomes to replay, in log order.
+        effects: The effects that the step has requested in this run.
+        feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do not change it.
+        is_probing: Whether this execution checks if an outage is over.
+    """
+
+    entries: tuple[ReplayEntry, ...] = ()
+    effects: tuple[KnownEffect, ...] = ()
+    feedback: tuple[int, str] | None = None
+    is_probing: bool = False
+
+
 class RunStep(_Event, frozen=True):
     """Run a step function. `fresh_worker` = alone in a new worker, since two have been lost with it.
 
     With `speculate`, the worker may continue with so many of the next steps, each based on its candidate for the output before it, and
     counts the votes of each step itself; under a budget with no more samples than a majority takes, because more are not reserved. It may
-    also do less: what it does not answer for is asked again. `keys_of` = the run whose idempotency keys it has, "" for its own. `recorded`
-    = the inner calls whose results it gets from the log: their ids and positions.
+    also do less: what it does not answer for is asked again. `keys_of` = the run whose idempotency keys it has, "" for its own. `replay`
+    is None if the step has no history.
     """
 
     call: Call
@@ -264,7 +321,7 @@ class RunStep(_Event, frozen=True):
     fresh_worker: bool
     speculate: int | None = None
     keys_of: str = ""
-    recorded: tuple[tuple[bytes, int], ...] = ()
+    replay: Replay | None = None
 
 
 class Verify(_Event, frozen=True):
@@ -287,20 +344,27 @@ class Verify(_Event, frozen=True):
     speculative: tuple[Payload, ...] = ()
 
 
-class CallAcknowledged(_Event, frozen=True, tag="CallStands"):
-    """The answer to a running step about its `StepCalled`. An effect that had begun before is at `position`: it `is_over`, or it is unknown
-    whether it happened, or (`is_busy`) another step is at it right now. `answer` = what people have said to a question before.
+class CallAcknowledged(_Event, frozen=True):
+    """The reply to a `StepCalled`. The attributes refer to the last event of that message.
 
-    For a run that the step begins: `budget` = what it may use, None without a limit; `used` = what it has cost so far.
+    Attributes:
+        position: The log position of the latest record of an effect that had already begun, or -1 if the effect may run now.
+        is_over: Whether that effect has a result.
+        is_running: Whether another step or an earlier attempt is still running that effect.
+        answer: The answer to a question, if there is one.
+        budget: The budget for a child run, or None for no limit.
+        used: The cost of that child run that has already been charged.
+        is_abandoned: Whether the step must stop.
     """
 
     number: int
     position: int = -1
     is_over: bool = False
-    is_busy: bool = False
+    is_running: bool = False
     answer: str | None = None
     budget: BudgetSpec | None = None
     used: Cost = FREE
+    is_abandoned: bool = False
 
 
 class CancelAttempt(_Event, frozen=True):

@@ -29,6 +29,8 @@ _DETAIL_CHARS_MAX = 500
 def note(run: Run, attempt: Attempt, event: StepRaised) -> None:
     """A call of the step has found a service unavailable."""
     attempt.outage = event.outage
+    if event.waited_s:
+        attempt.away_since = attempt.away_since or run.now - event.waited_s
     _waits_for(run, attempt, event.message)
 
 
@@ -36,6 +38,11 @@ def wait(run: Run, attempt: Attempt) -> None:
     """Wait before the service is tried again; without end if it has been unavailable for too long."""
     assert attempt.outage is not None
     attempt.away_since = attempt.away_since or run.now
+    if attempt.outage.needs_operator:  # every run will hit it, so it counts toward opening the step's breaker
+        run.release(attempt, "failure")
+        run.release_probe(attempt, "released")
+        attempt.phase, attempt.due = Phase.AWAY, None
+        return
     run.release(attempt, "released")
     delay_s = pause_s(run, attempt, attempt.outage.retry_after_s)
     shut(run, attempt, attempt.outage, delay_s)

@@ -111,12 +111,13 @@ class Certificate(_Value, frozen=True):
         return self.kind == "pass"
 
 
-class TaskRecord(_Value, frozen=True):
-    """The task: its goal, its inputs as encoded plain data, its id."""
+class TaskRecord(_Value, frozen=True, omit_defaults=True):
+    """A task: its goal, its inputs as encoded plain data, its id, and the id of the run that started it ("" for none)."""
 
     goal: str
     inputs: bytes
     id: str
+    parent: str = ""
 
 
 class ErrorInfo(_Value, frozen=True):
@@ -224,11 +225,20 @@ class AttemptFailed(_Record, frozen=True, tag="failed.1"):
 
 
 CallKind = Literal["call", "effect", "question", "run"]
-"""What a step does through its context: work that may be repeated, something that must happen once, a question to people, or a run of its
-own, which is an effect whose `name` is the id of that run."""
+"""The kind of a journal entry: repeatable work, an action that must happen once, a question to a human, or a child run. A child run is an
+effect whose `name` is the child's run id."""
 
-CallStage = Literal["began", "ended", "void"]
-"""An effect is in the log before it happens; `void`: it did not happen, or its service recognizes it, so that it may be tried again."""
+CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reused", "waived"]
+"""The event that a `CallRecorded` describes.
+
+- ``began``: an effect is about to run, or a question was asked.
+- ``ended``: a call or effect returned or raised, or the step received an answer.
+- ``cancelled``: step code cancelled the call before it received an outcome.
+- ``interrupted``: an effect is no longer running, and it is unknown whether it happened.
+- ``void``: an effect did not happen, or a child run failed. It may begin again.
+- ``reused``: the step received the result of an effect that had already happened.
+- ``waived``: a human allowed the step to continue without requesting this effect again.
+"""
 
 
 class Question(_Value, frozen=True):
@@ -242,12 +252,21 @@ class Question(_Value, frozen=True):
     form: str = ""
 
 
-class CallRecorded(_Record, frozen=True, tag="called.1"):
-    """A running step has made a call, with this result: `output`, or `error`. If the step runs again, it gets the same.
+class CallRecorded(_Record, frozen=True, tag="called.2"):
+    """An event in the journal of a running step.
 
-    `id` = digest of what was called and with what, `arguments` = digest of the latter alone. `verifier` = the one that has passed the
-    output, "" for none. `seconds` = how long the call took; `cost` = what the attempt has used since it was last booked. The answer to a
-    `question` comes with a command. `used` = the cost of a child run of the step when it ended.
+    Attributes:
+        id: The identity of an effect, child run or question. Empty for a plain call.
+        arguments: The digest of the arguments.
+        output: The encoded result or, if `error` is set, the encoded exception.
+        verifier: The verifier that passed the result, or "".
+        seconds: The duration of the call.
+        cost: The cost of the attempt since its previous record.
+        used: The total cost of a child run when it ended.
+        path: The identity of the entry in the step's journal; see `agentraft_ray.protocol.journal`.
+        is_delivered: Whether step code receives this outcome. Only delivered outcomes are replayed.
+        is_pinned: Whether the call ran in parallel with an effect, or in the same turn of an agent.
+        state: A snapshot of an agent's per-run state, if the call changed it.
     """
 
     step: int
@@ -266,14 +285,19 @@ class CallRecorded(_Record, frozen=True, tag="called.1"):
     at: float
     question: Question | None = None
     used: Cost = FREE
+    path: bytes = b""
+    is_delivered: bool = False
+    is_pinned: bool = False
+    state: bytes | None = None
 
 
-class CallsForgotten(_Record, frozen=True, tag="forgotten.1"):
-    """The step has failed on what its calls returned: those with these `ids` are made again; with none, all of them."""
+class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
+    """The step will repeat the calls at `paths`. With `rewinds`, it also repeats every call after the turn of its last effect."""
 
     step: int
-    ids: tuple[bytes, ...]
+    paths: tuple[bytes, ...]
     at: float
+    rewinds: bool = False
 
 
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
@@ -430,7 +454,7 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
     """A run that failed is tried again. It waits for its owner; (`epoch`, `owner`) may append until then.
 
     `steps` start again: their retries count from 0, and their rejected or waiting outputs are forgotten. `budget` replaces that of the
-    run, None leaves it; what was spent counts on. `by` = who wants it.
+    run, None leaves it; what was spent counts on. `by` = who wants it. With `is_fresh`, no unfinished step replays any call.
     """
 
     epoch: int
@@ -439,6 +463,7 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
     steps: tuple[int, ...] = ()
     budget: BudgetSpec | None = None
     by: str = ""
+    is_fresh: bool = False
 
 
 Record = (

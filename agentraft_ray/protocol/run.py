@@ -12,13 +12,16 @@ from typing import Any
 
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.announce import announcements
-from agentraft_ray.protocol.attempt import ASKING, Attempt
+from agentraft_ray.protocol.attempt import ASKING, Attempt, RunningEffect
 from agentraft_ray.protocol.messages import Announce, AnyCommand, Call, CancelAttempt, ReleasePermit
 from agentraft_ray.protocol.records import CostBooked, ErrorInfo, Payload, Record, RunFinished, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Encrypt", "PermitNow", "Run"]
+__all__ = ["EFFECT_GRACE_S", "Encrypt", "PermitNow", "Run"]
+
+EFFECT_GRACE_S = 30.0
+"""How long a run waits for the result of an effect whose attempt has ended, in seconds."""
 
 Encrypt = Callable[[str, int, bytes, bytes], bytes]
 """(run id, index, record bytes, head hash before it) -> stored bytes."""
@@ -28,7 +31,11 @@ PermitNow = Callable[[str, str, str], object | None]
 
 
 class Run:
-    """`attempts` are the open ones, by step. `late` = the cost of replies that is in no record yet. The rest as in `RunMachine`."""
+    """`attempts` are the open ones, by step. `late` = the cost of replies that is in no record yet.
+
+    `running_effects` are the effects in flight, by id. `deferred` are the actions that wait until these have finished; no attempt is open
+    meanwhile. The rest as in `RunMachine`.
+    """
 
     __slots__ = (
         "_blobs",
@@ -42,12 +49,14 @@ class Run:
         "_records",
         "_taken",
         "attempts",
+        "deferred",
         "late",
         "listening",
         "now",
         "permit_now",
         "plan",
         "policies",
+        "running_effects",
         "state",
         "token",
     )
@@ -65,6 +74,8 @@ class Run:
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
+        self.running_effects: dict[bytes, RunningEffect] = {}
+        self.deferred: tuple[Callable[[], None], ...] = ()
         self._calls: dict[int, Attempt] = {}
         self._next_call = 0
         self._encrypt = encrypt
@@ -134,11 +145,20 @@ class Run:
 
     # --- the end of a run --------------------------------------------------------------------------------------------------
 
-    def finish(self, outcome: str, error: ErrorInfo | None) -> None:
-        """End the run and all its work in progress."""
+    def stop_work(self, then: Callable[[], None], grace_s: float = EFFECT_GRACE_S) -> None:
+        """Abandon all attempts, and call `then` when the effects in flight are recorded, or after `grace_s` seconds."""
         for attempt in list(self.attempts.values()):
             self.abandon(attempt)
-        self.persist(RunFinished(outcome, error, self.late, self.now))
+        if not self.running_effects:
+            then()
+            return
+        self.deferred += (then,)
+        for effect in self.running_effects.values():
+            effect.due = min(effect.due or self.now + grace_s, self.now + grace_s)
+
+    def finish(self, outcome: str, error: ErrorInfo | None) -> None:
+        """End the run and all its work in progress."""
+        self.stop_work(lambda: self.persist(RunFinished(outcome, error, self.late, self.now)))
 
     def fail(self, step: int, kind: str, message: str, **fields: Any) -> None:
         """End the run with an error at `step`. `fields` are those of the error class `kind`."""
@@ -156,12 +176,15 @@ class Run:
     def close_call(self, attempt: Attempt, number: int) -> int:
         """The call was answered. Returns its purpose."""
         del self._calls[number]
+        if self.running_effects:
+            self._await_effects_of(number)
         return attempt.calls.pop(number)
 
     def abandon_calls(self, attempt: Attempt) -> None:
         """The attempt waits for none of its calls any more."""
         for number in attempt.calls:
             del self._calls[number]
+            self._await_effects_of(number)
             call = Call(self.token, number)
             waiting = len(self._commands)
             self._commands = [command for command in self._commands if getattr(command, "call", None) != call]
@@ -169,6 +192,11 @@ class Run:
             if len(self._commands) == waiting and attempt.phase not in ASKING:
                 self._commands.append(CancelAttempt(call))
         attempt.calls.clear()
+
+    def _await_effects_of(self, call: int) -> None:
+        for effect in self.running_effects.values():
+            if effect.call == call:
+                effect.due = self.now + EFFECT_GRACE_S
 
     # --- the end of an attempt ---------------------------------------------------------------------------------------------
 

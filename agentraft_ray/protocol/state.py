@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import DIGEST_FRAME, GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
 from agentraft_ray.outages import Outage
+from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, first_fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
     AttemptFailed,
@@ -67,15 +68,19 @@ class StepHistory:
     is who did so last. `outage` = the service that was unavailable when the last attempt failed. `free_since` = when a rejection first cost
     no retry in this lineage, 0 for never.
 
+    `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause` of the last attempt, or "".
+
     `message` and `evidence` say why the last attempt failed, `traceback` where; the latter two go when the step commits.
     """
 
     __slots__ = (
         "attempt",
+        "cause",
         "error_type",
         "errors",
         "evidence",
         "failed_at",
+        "feedback",
         "final",
         "free_since",
         "hint",
@@ -97,6 +102,8 @@ class StepHistory:
         self.errors = 0
         self.final = False
         self.hint: str | None = None
+        self.feedback: tuple[int, str] | None = None
+        self.cause = ""
         self.judge = ""
         self.message = ""
         self.evidence: tuple[str, ...] = ()
@@ -109,6 +116,7 @@ class StepHistory:
 
     def start_lineage(self, hint: str | None) -> None:
         """A rollback closed the open attempts of the step."""
+        self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
         self.lineage += 1
         self.attempt += 1
         self.rejections = self.errors = 0
@@ -122,7 +130,7 @@ class StepHistory:
         self.rejections = self.errors = 0
         self.final = False
         self.outage, self.free_since = None, 0.0
-        self.rejected = {}
+        self.rejected, self.cause = {}, ""
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, StepHistory) and all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
@@ -159,15 +167,13 @@ def digest_of_task(task: TaskRecord) -> bytes:
 
 
 class Effect(NamedTuple):
-    """An effect of a step, which happens once in a run: the position of its last record, whether it is over, whether it raised, and which
-    attempt is or was at it."""
+    """An effect or child run: the position of its latest record, whether it has a result, whether that is an error, and its step."""
 
     position: int
     is_over: bool
     has_failed: bool
     step: int
-    lineage: int
-    attempt: int
+    is_child: bool
 
 
 class RunState:
@@ -181,12 +187,10 @@ class RunState:
         "_status",
         "accusations",
         "admitted_at",
-        "answers",
         "approved",
         "approved_to_run",
         "attempts_started",
         "booked",
-        "calls",
         "charged",
         "children",
         "claims",
@@ -203,6 +207,7 @@ class RunState:
         "histories",
         "index",
         "is_straight",
+        "journals",
         "keys_of",
         "parked",
         "parked_at",
@@ -249,11 +254,10 @@ class RunState:
         self.commands: Set[str] = _NOTHING
         self.children: dict[str, Cost] = {}  # runs whose result no step has got yet, and what they had cost when last seen
         self.reservations: dict[tuple[int, int, int], Cost] = {}  # (step, attempt, sample) of this epoch
-        self.calls: dict[int, dict[bytes, int]] = {}  # step -> position of each inner call that it need not make again, by id
+        self.journals: dict[int, Journal] = {}  # of uncommitted steps
         self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
         self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
-        self.answers: dict[bytes, str] = {}  # by the id of the question
         self.attempts_started = 0
         self.cost = FREE
         self.charged = FREE
@@ -459,7 +463,7 @@ class RunState:
 
     def _forget_attempts(self, step: int) -> None:
         """What a committed step no longer needs: its inner calls, its questions, and the long texts about its failures."""
-        self.calls.pop(step, None)
+        self.journals.pop(step, None)
         self.questions.pop(step, None)
         history = self.histories.get(step)
         if history is not None:
@@ -475,8 +479,8 @@ class RunState:
         history = self.histories.setdefault(step, StepHistory())
         key = (certificate.inputs, certificate.output)
         history.rejected[key] = (*history.rejected.get(key, ()), record)
-        self.calls.pop(step, None)  # the work is repeated
-        self.questions.pop(step, None)
+        self._rewind_journal(step)
+        history.feedback, history.cause = (certificate.attempt, record.hint) if record.hint else None, ""
         history.rejections += not record.is_free
         if record.is_free:
             history.free_since = history.free_since or record.at
@@ -528,7 +532,9 @@ class RunState:
         history.made += 1
         history.final = record.final
         history.outage = record.outage
-        if record.outage is None:  # an outage is no fault of the step's: its last hint still holds
+        history.cause = record.cause
+        # An outage is not the step's fault. With a journal, a new hint would change the arguments of calls that are to be replayed.
+        if record.outage is None and not self.journals.get(record.step):
             history.hint = FAILURE_HINTS.get(record.cause)
         history.message, history.error_type, history.failed_at = record.message, "", record.at
         history.evidence, history.traceback = (), record.traceback
@@ -536,21 +542,20 @@ class RunState:
         self._progress(record.at)
 
     def _called(self, record: CallRecorded) -> None:
-        if not self._is_copied():
+        is_effect = record.kind in ("effect", "run")
+        is_late_result = is_effect and record.stage in ("ended", "interrupted", "void") and not record.is_delivered
+        if not self._is_copied() and not is_late_result:
             self._check_attempt(record.step, record.lineage, record.attempt)
         if record.output is not None:
             self._check_payload(record.output, record.output.digest)
-        if record.kind in ("effect", "run"):
+        if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record)
         elif record.question is not None:
-            if record.id in self.answers:
-                self._refuse(f"the question {record.name!r} was answered before")
             self.questions.setdefault(record.step, {})[record.id] = record.question
-        else:
-            calls = self.calls.setdefault(record.step, {})
-            if record.id in calls:
-                self._refuse(f"the call {record.name!r} was recorded before")
-            calls[record.id] = self.index
+        elif record.kind == "question":  # a cancelled question needs no answer
+            self.questions.get(record.step, {}).pop(record.id, None)
+        if record.step in self.ready and (record.path or record.stage == "waived"):
+            self._journal(record.step).add(record, self.index)
         if record.cost != FREE:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
             self._book_part(record.step, record.attempt, record.cost)
@@ -558,8 +563,10 @@ class RunState:
 
     def _effect_called(self, record: CallRecorded) -> None:
         known = self.effects.get(record.id)
-        if known is not None and (known.is_over or record.stage == "began"):
-            self._refuse(f"the effect {record.name!r} has started before")
+        if known is not None and known.is_over and not (known.has_failed and (record.stage == "began" or self._is_copied())):
+            self._refuse(f"the effect {record.name!r} has already happened")
+        if known is None and record.stage != "began" and not self._is_copied():
+            self._refuse(f"the effect {record.name!r} has not begun")
         if record.kind == "run" and not self._is_copied():  # a fork has not started them
             if record.stage == "ended":
                 self.children.pop(record.name, None)
@@ -568,15 +575,24 @@ class RunState:
         if record.stage == "void":
             self.effects.pop(record.id, None)
         else:
-            self.effects[record.id] = Effect(
-                self.index, record.stage == "ended", record.error is not None, record.step, record.lineage, record.attempt
-            )
+            is_over = record.stage == "ended"
+            self.effects[record.id] = Effect(self.index, is_over, is_over and record.error is not None, record.step, record.kind == "run")
 
     def _forgotten(self, record: CallsForgotten) -> None:
-        calls = self.calls.pop(record.step, {})
-        kept = {name: position for name, position in calls.items() if name not in record.ids}
-        if record.ids and kept:
-            self.calls[record.step] = kept
+        self._journal(record.step).forget(record.paths, self.index)
+        if record.rewinds:
+            self._rewind_journal(record.step)
+
+    def _journal(self, step: int) -> Journal:
+        journal = self.journals.get(step)
+        if journal is None:
+            journal = self.journals[step] = Journal()
+        return journal
+
+    def _rewind_journal(self, step: int) -> None:
+        self.questions.pop(step, None)
+        if step in self.journals:
+            self.journals[step].rewind(self.index)
 
     def _rolled_back(self, record: RolledBack) -> None:
         suspect = record.suspect
@@ -611,7 +627,7 @@ class RunState:
             self.committed -= self._status[step]
             self._status[step] = 0
             self.ready.discard(step)
-            for forgotten in (self.accusations, self.proposed, self.approved, self.calls, self.questions, self.booked):
+            for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked):
                 forgotten.pop(step, None)
         self._made_from.clear()
         gone = set(cone)
@@ -638,7 +654,7 @@ class RunState:
         if record.applied and record.kind == "answer":
             if self.questions.get(record.step, {}).pop(record.output, None) is None:
                 self._refuse("it answers a question that was not asked")
-            self.answers[record.output] = record.note
+            self._journal(record.step).answers[record.output] = record.note
         if record.applied and record.kind == "approve":
             if record.output:
                 self.approved[record.step] = (record.lineage, record.output)
@@ -680,13 +696,15 @@ class RunState:
         for name, effect in self.effects.items():
             if effect.has_failed:  # whether it happened all the same, a person has to say before it is tried again
                 self.effects[name] = effect._replace(is_over=False)
+        if record.is_fresh:
+            self.journals.clear()
+            self.questions.clear()
         for step in record.steps:
             if step not in self.ready:
                 self._refuse(f"step {step} is not ready to run")
             history = self.histories.setdefault(step, StepHistory())
             history.start_anew()
-            self.calls.pop(step, None)
-            self.questions.pop(step, None)
+            self._rewind_journal(step)
             self.approved.pop(step, None)
             if self.proposed.pop(step, None) is not None:  # that attempt is over
                 history.attempt += 1

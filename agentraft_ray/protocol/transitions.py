@@ -9,18 +9,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-import msgspec
-
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.identity import digest
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol import budget, outage, speculation
+from agentraft_ray.protocol import budget, calls, outage, speculation
 from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, Speculation, leader
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
-    CallAcknowledged,
     CommandReceived,
-    InnerCall,
     PermitDenied,
     PermitGranted,
     RunStep,
@@ -38,8 +34,6 @@ from agentraft_ray.protocol.messages import (
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
-    CallRecorded,
-    CallsForgotten,
     Certificate,
     CommandTaken,
     ErrorInfo,
@@ -50,17 +44,17 @@ from agentraft_ray.protocol.records import (
     StepCommitted,
     SuspectCleared,
     Wait,
+    is_for_people,
     verdict_in,
 )
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.protocol.state import StepHistory
-from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, Cost, FailureCause, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, FailureCause, VerdictKind, VerificationResult, VerifierFault
 
 __all__ = ["HUMAN", "TRANSITIONS", "is_over_time", "open_attempt", "take_command", "time_out"]
 
 
 _LAST_ERROR_CHARS_MAX = 2_000
-_QUESTION_CHARS_MAX = 500
 
 
 # --- before a worker has it ------------------------------------------------------------------------------------------------------
@@ -85,7 +79,7 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.phase = Phase.GATE
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
     elif state.questions.get(step):
-        _await_answers(run, attempt)
+        calls.await_answers(run, attempt)
     elif step not in state.histories:
         _begin_first(run, attempt)
     elif not _backs_off(run, attempt, history):
@@ -110,6 +104,9 @@ def _begin_first(run: Run, attempt: Attempt) -> None:
 def _fail_exhausted(run: Run, step: int) -> None:
     history, name = run.state.history(step), run.plan.name(step)
     last = ": ".join(filter(None, [history.error_type, history.message]))[:_LAST_ERROR_CHARS_MAX]
+    if history.cause == FailureCause.NON_RETRYABLE.value:
+        run.fail(step, "NonRetryableError", f"step {name!r} failed with an error that a retry cannot fix: {last}", attempts=history.made)
+        return
     attempts = "its only attempt" if history.made == 1 else f"{history.made} attempts, the last"
     message = f"step {name!r} failed {attempts} with {last}"
     run.fail(step, "MaxRetriesExceeded", message, attempts=history.made, error_type=history.error_type or None)
@@ -268,68 +265,12 @@ def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, specu
             fresh_worker,
             speculate,
             state.keys_of,
-            () if state.is_straight else tuple(state.calls.get(attempt.step, {}).items()),
+            None if state.is_straight else calls.replay_for(run, attempt),
         )
     )
 
 
 # --- while a worker has it -------------------------------------------------------------------------------------------------------
-
-
-def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
-    """The running step has called something. It gets the result, or continues, when that is in the log."""
-    answer, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
-    for made in event.made:
-        if short is not None and made.stage == "began":  # what has happened is recorded all the same
-            break
-        if made.kind == "question":
-            known = run.state.answers.get(made.id)
-            if known is not None or made.id in run.state.questions.get(attempt.step, ()):
-                answer = CallAcknowledged(event.number, answer=known)
-                continue
-        elif made.kind in ("effect", "run"):
-            effect = run.state.effects.get(made.id)
-            if effect is not None and (effect.is_over or made.stage == "began"):
-                other = run.attempts.get(effect.step)
-                is_busy = other not in (None, attempt) and other.phase is RUNNING and other.number == effect.attempt
-                answer = CallAcknowledged(event.number, effect.position, effect.is_over, is_busy and not effect.is_over)
-                continue
-        elif made.id in run.state.calls.get(attempt.step, ()):  # the message came twice
-            cost = FREE
-            continue
-        _record_call(run, attempt, made, cost)
-        attempt.cost, attempt.booked, cost = attempt.cost + cost, attempt.booked + cost, FREE
-    attempt.cost = attempt.cost + cost
-    if short is not None:
-        budget.fail(run, attempt.step, *short)
-        return
-    if made.kind == "run" and made.stage == "began":
-        answer = msgspec.structs.replace(answer, budget=budget.share(run, attempt), used=run.state.children.get(made.name, FREE))
-    run.command(answer)
-
-
-def _record_call(run: Run, attempt: Attempt, made: InnerCall, cost: Cost) -> None:
-    output = None if made.data is None else run.stored(run.state.payload_of(made.data))
-    run.persist(
-        CallRecorded(
-            attempt.step,
-            attempt.lineage,
-            attempt.number,
-            made.id,
-            made.kind,
-            made.stage,
-            made.name,
-            made.arguments,
-            output,
-            made.error,
-            made.verifier,
-            made.seconds,
-            cost,
-            run.now,
-            made.question,
-            made.used,
-        )
-    )
 
 
 def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
@@ -341,44 +282,39 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     run.release(attempt, "released")
     if attempt.probe is not None:
         run.release_probe(attempt, "released")
-    questions = run.state.questions.get(attempt.step)
-    if not questions:  # they have been answered meanwhile
-        ask_permit(run, attempt)
-    elif run.policies.undecided == "fail":
-        first = next(iter(questions.values())).text
-        why = f"step {run.plan.name(attempt.step)!r} asks {first!r}; no one is asked, because of undecided='fail'"
+    name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
+    attempt.children = tuple(Wait(one.kind, f"{name}: {one.detail}") for one in event.children)
+    attempt.children_due = event.children_due
+    if attempt.is_woken or not (questions or attempt.children):  # the wait has ended meanwhile
+        _resume_step(run, attempt)
+    elif run.policies.undecided == "fail" and (questions or is_for_people(attempt.children)):
+        first = next(iter(questions.values())).text if questions else event.children[0].detail
+        why = f"step {name!r} asks {first!r:.2000}; no one is asked, because of undecided='fail'"
         run.fail(attempt.step, "OutputUndecided", why, verifier="")
     else:
-        _await_answers(run, attempt)
+        calls.await_answers(run, attempt)
 
 
-def _await_answers(run: Run, attempt: Attempt) -> None:
-    questions = list(run.state.questions[attempt.step].values())
-    attempt.phase = Phase.ANSWER
-    attempt.due = min((one.until for one in questions if one.until), default=None)
-    text = "; ".join(one.text for one in questions)
-    attempt.waits_for = Wait("answer", f"{run.plan.name(attempt.step)}: {text}"[:_QUESTION_CHARS_MAX])
+def _resume_step(run: Run, attempt: Attempt) -> None:
+    attempt.children, attempt.children_due, attempt.is_woken = (), None, False
+    attempt.waits_for = attempt.due = None
+    ask_permit(run, attempt)
 
 
 def answered(run: Run, attempt: Attempt) -> None:
-    """People have answered a question of the step, or time has. With the last answer it starts again."""
+    """Handle an answer or an expired question. The step resumes when its last question is answered."""
+    if not run.state.questions.get(attempt.step):
+        _wake(run, attempt)
+    elif attempt.phase is Phase.ANSWER:
+        calls.await_answers(run, attempt)
+
+
+def _wake(run: Run, attempt: Attempt) -> None:
+    """Resume a suspended step. A step that is still running resumes as soon as it is suspended."""
     if attempt.phase is Phase.ANSWER:
-        if run.state.questions.get(attempt.step):
-            _await_answers(run, attempt)
-        else:
-            run.close(attempt, "released")
-
-
-def _forget_calls(run: Run, attempt: Attempt, cause: FailureCause, given: bytes) -> None:
-    """An error of the step takes back the last result that it was given, a second one all of them: a bad answer must not come back for
-    ever. Samples that do not agree are drawn again."""
-    calls = run.state.calls.get(attempt.step)
-    if not calls:
-        return
-    if run.state.history(attempt.step).errors or cause is FailureCause.NO_MAJORITY:
-        run.persist(CallsForgotten(attempt.step, (), run.now))
-    elif given in calls:
-        run.persist(CallsForgotten(attempt.step, (given,), run.now))
+        _resume_step(run, attempt)
+    elif attempt.phase is RUNNING:
+        attempt.is_woken = True
 
 
 # --- back from a worker ----------------------------------------------------------------------------------------------------------
@@ -460,12 +396,13 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         return
     if event.outage is not None:
         outage.shut(run, attempt, event.outage, outage.pause_s(run, attempt, event.outage.retry_after_s))
-    fail_attempt(run, attempt, event.cause, event.message, event.final, event.traceback, event.outage, event.given)
+    fail_attempt(run, attempt, event.cause, event.message, event.final, event.traceback, event.outage, event.causes)
 
 
 def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
     """A call of the step found a service unavailable, and may be repeated. It counts neither as a retry nor against the budget."""
     run.late = run.late + event.cost
+    calls.forget_causes(run, attempt, event.causes)
     if run.policies.budget is not None:
         # A worker that speculates draws all samples itself, in one call, and has not reached the steps that follow.
         count = attempt.spec.ahead_by if attempt.votes is not None and attempt.samples == 1 else 1
@@ -484,6 +421,7 @@ def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> N
 
 def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
+    run.running_effects = {name: one for name, one in run.running_effects.items() if one.call != event.call.number}
     losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
     if losses > run.policies.worker_losses_max:
         message = f"{losses} workers were lost while they ran it"
@@ -506,14 +444,16 @@ def fail_attempt(
     final: bool,
     traceback: str = "",
     away: Outage | None = None,
-    given: bytes = b"",
+    causes: tuple[bytes, ...] = (),
 ) -> None:
     """End an attempt that has no output. The step is tried again while it has retries."""
     if attempt.votes is not None and attempt.calls and run.policies.budget is not None:  # the cost of samples that still run is unknown
         run.book_late(given_up=tuple((attempt.step, attempt.number, sample) for sample in attempt.calls.values()))
     run.close(attempt, "error")
-    if run.state.calls and away is None:
-        _forget_calls(run, attempt, cause, given)
+    if away is None:
+        calls.forget_after_failure(run, attempt, cause, message, causes)
+    else:
+        calls.forget_causes(run, attempt, causes)
     step, lineage, number = attempt.step, attempt.lineage, attempt.number
     run.persist(AttemptFailed(step, lineage, number, cause.value, message, final, attempt.cost, run.now, traceback, away))
 
@@ -916,7 +856,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.RUNNING, StepJudged): returned,
     (Phase.RUNNING, SpeculationReturned): speculation_returned,
     (Phase.RUNNING, StepRaised): raised,
-    (Phase.RUNNING, StepCalled): called,
+    (Phase.RUNNING, StepCalled): calls.called,
     (Phase.RUNNING, StepAsked): asked,
     (Phase.RUNNING, WorkerLost): worker_lost,
     (Phase.JUDGING, VerdictReturned): judged,
@@ -967,7 +907,7 @@ def time_out(run: Run, attempt: Attempt) -> None:
 
 
 def take_command(run: Run, command: CommandReceived) -> None:
-    """Approve, deny, answer or cancel. A command that fits nothing that waits is taken without effect, so that it leaves the inbox."""
+    """Approve, deny, answer, wake or cancel. A command that does not apply is taken without effect, so that it leaves the inbox."""
     run.taken(command.id)
     attempt = run.attempts.get(command.step)
     if command.id in run.state.commands:
@@ -977,6 +917,8 @@ def take_command(run: Run, command: CommandReceived) -> None:
         run.finish("cancelled", ErrorInfo("RunCancelled", f"cancelled by {command.by or 'command'}"))
     elif command.kind == "answer":
         _take_answer(run, attempt, command)
+    elif command.kind == "wake":
+        _take_wake(run, command)
     elif attempt is None or command.kind not in ("approve", "deny"):
         _take(run, command, False)
     elif attempt.phase is Phase.GATE and command.lineage == attempt.lineage and not command.output:
@@ -996,13 +938,25 @@ def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) ->
         answered(run, attempt)
 
 
+def _take_wake(run: Run, command: CommandReceived) -> None:
+    """Resume the steps that may be waiting for a child run that has received a command."""
+    attempts = [one for one in run.attempts.values() if one.children or one.phase is RUNNING]
+    _take(run, command, bool(attempts))
+    for attempt in attempts:
+        if attempt.step in run.attempts:  # resuming an earlier one may have exhausted the budget
+            _wake(run, attempt)
+
+
 def _answer_for_people(run: Run, attempt: Attempt) -> None:
-    """The question has timed out."""
-    late = [(name, one) for name, one in run.state.questions[attempt.step].items() if one.until and one.until <= run.now]
+    """A question has timed out, or a child run is due to continue."""
+    late = [(name, one) for name, one in run.state.questions.get(attempt.step, {}).items() if one.until and one.until <= run.now]
     for name, question in late:
         command = CommandReceived(f"late-{name.hex()}", "answer", attempt.step, attempt.lineage, name, "", question.default)
         _take(run, command, True)
-    answered(run, attempt)
+    if late:
+        answered(run, attempt)
+    else:
+        _resume_step(run, attempt)
 
 
 def _take(run: Run, command: CommandReceived, applied: bool) -> None:

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError, RunNotFound
@@ -15,26 +16,28 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.result import RunResult
+from agentraft_ray.runtime.commands import BY_PARENT
+from agentraft_ray.runtime.outputs import output_types
+from agentraft_ray.runtime.threads import waits_for_run
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ChildRuns", "child_id"]
+__all__ = ["ChildRuns", "child_id", "fingerprint_of_child"]
 
 
 _log = logging.getLogger("agentraft_ray")
 
 _DEPTH_MAX = 5  # each level multiplies the retries of those below
 _ORIGIN_CHARS_MAX = 100
+_POLL_S = 0.1
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
-
-
-class _Handle(Protocol):
-    async def result(self) -> RunResult: ...
 
 
 class _Coordinator(Protocol):
     """What `wrap` makes; see `Coordinator`."""
 
-    async def submit(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> _Handle: ...
+    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult: ...
+
+    async def resume(self, run_id: str) -> RunResult: ...
 
     async def result(self, run_id: str) -> RunResult: ...
 
@@ -53,49 +56,90 @@ class ChildRuns:
     def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
         self._wrap = wrap
         self._coordinators: dict[int, tuple[Pipeline, asyncio.Future[Any]]] = {}  # with the pipeline, so that its id stays its own
+        self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str) -> RunResult:
-        """The result of the run with this id, which is started, resumed, or tried again if it has failed before. `budget` = what it
-        may use from now on, if it is begun or tried again. If this call is cancelled, the run continues, unless `parent` has ended."""
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str, *, retries: bool) -> RunResult:
+        """Start or resume a child run, and return its result when it finishes or waits.
+
+        If this call is cancelled, the child continues unless its parent has ended.
+
+        Args:
+            budget: The limits from now on, if the child is started or retried.
+            parent: The id of the parent run.
+            retries: Whether to retry a child that has already failed. One that was cancelled with its parent is always retried.
+        """
         known = self._coordinators.get(id(pipeline))
         if known is None:
             made = asyncio.get_running_loop().run_in_executor(None, self._wrap, pipeline)
             known = self._coordinators[id(pipeline)] = (pipeline, made)
         coordinator: _Coordinator = await asyncio.shield(known[1])
-        begun = asyncio.ensure_future(_begin(coordinator, task, run_id, budget))
+        work = self._running.get(run_id)
+        if work is None or work.done():
+            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, retries))
+            work.add_done_callback(lambda done: self._forget(run_id, done))
         try:
-            return await (await asyncio.shield(begun)).result()
+            with waits_for_run():
+                return await asyncio.shield(work)
         except asyncio.CancelledError:
-            leaving = asyncio.ensure_future(_leave(coordinator, begun, run_id, parent))
+            leaving = asyncio.ensure_future(_leave(coordinator, work, run_id, parent))
             self._leaving.add(leaving)
             leaving.add_done_callback(self._leaving.discard)
             raise
 
     async def close(self) -> None:
-        """Put aside what is under way."""
+        """Drain the child runs in progress."""
         await asyncio.gather(*self._leaving)
+        running = list(self._running.values())
+        for work in running:
+            work.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
         coordinators, self._coordinators = self._coordinators, {}
         for _, made in coordinators.values():
             await (await made).close()
 
-
-async def _begin(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None) -> _Handle:
-    with contextlib.suppress(RunNotFound):
-        before = await coordinator.result(run_id)
-        if before.status in ("failed", "cancelled"):
-            await coordinator.reopen(run_id, budget=_limits(budget, before.cost))
-    return await coordinator.submit(task, run_id=run_id, budget=_limits(budget, FREE))
+    def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
+        if self._running.get(run_id) is work:
+            del self._running[run_id]
+        if not work.cancelled():
+            work.exception()  # its caller may have been cancelled
 
 
-async def _leave(coordinator: _Coordinator, begun: asyncio.Future[_Handle], run_id: str, parent: str) -> None:
+async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, retries: bool) -> RunResult:
+    """Run a child until it finishes or waits. A lost store or coordinator is waited out."""
+    while True:
+        try:
+            result = await coordinator.result(run_id)
+        except RunNotFound:
+            result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
+        else:
+            if result.status in ("failed", "cancelled") and (retries or (result.error or "").endswith(f"cancelled by {BY_PARENT}")):
+                await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
+            elif result.status not in ("running", "waiting"):
+                return result
+            result = await coordinator.resume(run_id)
+        if result.status not in ("running", "waiting") or (result.is_parked and all(wait.kind != "drained" for wait in result.waits)):
+            return result
+        retries = False
+        await asyncio.sleep(_POLL_S)
+
+
+async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str) -> None:
     """Cancel an abandoned child run if its parent has ended: it may have been created after the parent cancelled the others."""
     try:
-        await begun
+        while not await _exists(coordinator, run_id) and not work.done():
+            await asyncio.wait([work], timeout=_POLL_S)
         if await coordinator.has_ended(parent):
-            await coordinator.cancel(run_id, by="its parent")
+            await coordinator.cancel(run_id, by=BY_PARENT)
     except AgentRaftError as error:
         _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})
+
+
+async def _exists(coordinator: _Coordinator, run_id: str) -> bool:
+    with contextlib.suppress(RunNotFound):
+        await coordinator.has_ended(run_id)
+        return True
+    return False
 
 
 def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
@@ -104,6 +148,18 @@ def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
         return None
     tokens = None if budget.tokens is None else budget.tokens + spent.tokens
     return Budget(budget.attempts, tokens, None if budget.usd is None else budget.usd + spent.known_usd, reserve=budget.reserved)
+
+
+def fingerprint_of_child(pipeline: Pipeline) -> bytes:
+    """Return a digest that distinguishes the pipelines that a step runs, and is the same in every process.
+
+    It covers the pipeline's name and each step's name, function name, parents, goal, version and output type, but not the code.
+    """
+    steps = [
+        (step.name, getattr(step.fn, "__qualname__", ""), pipeline.parents(index), step.goal, step.version, output.schema)
+        for index, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True))
+    ]
+    return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
 
 
 def child_id(parent: str, *parts: bytes) -> str:

@@ -20,7 +20,7 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CommandReceived
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import RunReopened, encode_record
+from agentraft_ray.protocol.records import Question, RunAdmitted, RunReopened, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.run_log import RunLogs, append_entry
@@ -28,8 +28,10 @@ from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.taxonomy import FREE
 
 __all__ = [
+    "BY_PARENT",
     "answer_command",
     "approval_command",
+    "asking_run",
     "cancel_children",
     "cancel_command",
     "command_event",
@@ -42,6 +44,10 @@ __all__ = [
 _log = logging.getLogger("agentraft_ray")
 
 _TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
+_MAX_ANSWER_CHARS = 100_000
+
+BY_PARENT = "its parent"
+"""The author of the command that cancels a child run when its parent ends."""
 
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -53,13 +59,19 @@ class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
     note: str = ""
 
 
-async def push(logs: RunLogs, run_id: str, command: Command) -> bool:
+async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
     """Put a command into a run's inbox, encrypted as its log is; see `RunStore.push_command`.
+
+    The ancestors of a child run are woken, because they may be suspended until it continues.
 
     Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from others.
     """
-    await logs.record(run_id, 0)
-    return await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
+    first = await logs.record(run_id, 0)
+    is_pushed = await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
+    if is_pushed and wakes_parent and isinstance(first, RunAdmitted) and first.task.parent:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            await push(logs, first.task.parent, Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake"))))
+    return is_pushed
 
 
 def _place(command: Command) -> bytes:
@@ -95,14 +107,41 @@ def approval_command(state: RunState, kind: str, step: str, by: str, note: str) 
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
+async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
+    """Return the run that asks a question: the given run, or else one of its descendants. `question` is a text or id, or "" for any.
+
+    Raises AgentRaftError if several descendants ask it.
+    """
+    found: list[RunState] = []
+    family = [state]
+    for run in family:
+        if run.finished is not None:
+            continue
+        if _open_questions(run, question):
+            found.append(run)
+        for child in () if found[:1] == [state] else run.children:
+            with contextlib.suppress(RunNotFound, RunExpired):
+                family.append(await logs.fold(child))
+    if len(found) > 1:
+        children = ", ".join(run.run_id for run in found)
+        raise AgentRaftError(
+            f"several child runs of {state.run_id} wait for an answer. Pass question=, or answer each by its id: {children}"
+        )
+    return found[0] if found else state
+
+
+def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Question]]:
+    asked = [(step, name, one) for step, questions in state.questions.items() for name, one in questions.items()]
+    return [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
+
+
 def answer_command(state: RunState, answer: str, question: str, by: str, *, endorses: str = "") -> Command:
     """Answer a question that a step asks now: the only one, or that with this id or text. `endorses` = the kind of a command that only says
     who would answer so.
 
     Raises AgentRaftError if no step asks it, or the answer is not allowed.
     """
-    asked = [(step, name, one) for step, questions in state.questions.items() for name, one in questions.items()]
-    found = [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
+    asked, found = _open_questions(state, ""), _open_questions(state, question)
     if state.finished is not None or not found:
         raise AgentRaftError(f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; read the run first")
     if len(found) > 1:
@@ -110,8 +149,8 @@ def answer_command(state: RunState, answer: str, question: str, by: str, *, endo
         raise AgentRaftError(f"run {state.run_id} asks several questions; name one by its id: {texts}")
     step, name, asked_for = found[0]
     answer = plain_text(answer)
-    if len(answer) > _TEXT_CHARS_MAX or (asked_for.options and answer not in asked_for.options):
-        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {_TEXT_CHARS_MAX} characters"
+    if len(answer) > _MAX_ANSWER_CHARS or (asked_for.options and answer not in asked_for.options):
+        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {_MAX_ANSWER_CHARS:,} characters"
         raise AgentRaftError(f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not {answer!r:.100}")
     about = digest_of_parts(name, answer.encode()) if endorses else name
     body = _Body(endorses or "answer", step, state.history(step).lineage, about, plain_text(by, _TEXT_CHARS_MAX), answer)
@@ -131,7 +170,7 @@ async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
 
     async def cancel(run_id: str) -> None:
         try:
-            await push(logs, run_id, cancel_command("its parent"))
+            await push(logs, run_id, cancel_command(BY_PARENT), wakes_parent=False)
         except (StoreUnavailable, StoreFull):
             raise
         except AgentRaftError as error:
@@ -199,8 +238,10 @@ async def _take_commands(
 _BY_CHARS_MAX = 200
 
 
-async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True) -> None:
+async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True, fresh: bool = False) -> None:
     """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay; `anew`: those that failed get fresh retries.
+
+    With `fresh`, no recorded call is replayed.
 
     What the run has spent counts on; a limit that `budget` gives replaces the run's, the others stay. Raises AgentRaftError for a run that
     succeeded, runs or waits, RunNotFound, RunExpired.
@@ -216,6 +257,7 @@ async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by
             state.to_begin_anew() if anew else (),
             None if budget is None else _raised(state.plan.policies.budget, budget_spec(budget)),
             plain_text(by, _BY_CHARS_MAX),
+            fresh,
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
         head = chain(state.head, stored)

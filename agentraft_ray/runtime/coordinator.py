@@ -35,7 +35,16 @@ from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.records import Record, RunParked, TaskRecord, Wait, is_for_people, needs_operator
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits, RunResult, error_result, result_of
-from agentraft_ray.runtime.commands import answer_command, approval_command, cancel_command, end_unattended, is_undecided, push, reopen
+from agentraft_ray.runtime.commands import (
+    answer_command,
+    approval_command,
+    asking_run,
+    cancel_command,
+    end_unattended,
+    is_undecided,
+    push,
+    reopen,
+)
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.executor import Environment, LocalEngine, LocalRun
 from agentraft_ray.runtime.forking import fork
@@ -449,13 +458,15 @@ class Coordinator:
 
     # --- running -----------------------------------------------------------------------------------------------------------
 
-    async def run(self, task: Task, *, run_id: str | None = None) -> RunResult:
+    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult:
         """Run `task` until it has finished or waits for something outside; never raises for a run that fails.
 
         The run id defaults to `task.id`. An existing run resumes from its log; a finished one returns its result, and its events are sent
         again. If another coordinator owns it, this waits until the lease of that one expires. Raises only for the caller's mistakes: a bad
-        run id, inputs that are not plain data, an id that belongs to another task.
+        run id, inputs that are not plain data, an id that belongs to another task. `budget` replaces the one given to `wrap` for a new run.
         """
+        if budget is not None:
+            await self._admit(task, run_id, budget)
         return await self._run(task, run_id_of(task, run_id), self._on_event)
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
@@ -503,12 +514,15 @@ class Coordinator:
         It continues by itself when approvals arrive, and asks a verifier that did not answer again every `Limits.verifier_park_retry_s`; if
         the store fails meanwhile, it waits for the store. `budget` = limits of this run in the place of those that `wrap` was given.
         """
+        created = await self._admit(task, run_id, budget)
+        return self._in_background(await self._ready(), run_id_of(task, run_id), created=created)
+
+    async def _admit(self, task: Task, run_id: str | None, budget: Budget | None) -> bool:
+        """Create a run without starting it. Return False if it already exists."""
         run_id = check_run_id(run_id_of(task, run_id))
-        runs = await self._ready()
-        environment = runs.environment
+        environment = await self._open()
         plan = environment.plan if budget is None else environment.plan.within(budget_spec(budget))
-        admission = await environment.logs.admit(run_id, task_record(task, environment.limits), plan)
-        return self._in_background(runs, run_id, created=admission.created)
+        return (await environment.logs.admit(run_id, task_record(task, environment.limits), plan)).created
 
     async def recover(self, run_id: str) -> RunHandle:
         """Resume an existing run in the background, as `submit` does; one that waits only for people stays as it is until they decide.
@@ -538,21 +552,22 @@ class Coordinator:
         started = time.perf_counter()
         return await (await self._ready()).run(check_run_id(run_id), started, _sink(self._on_event))
 
-    async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "") -> RunResult:
+    async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> RunResult:
         """Try a run again that failed or was cancelled, until it has finished or waits.
 
         It keeps its id, its committed outputs and its idempotency keys; the failed step gets fresh retries. What the run has spent counts
-        on: `budget` raises its limits. Raises AgentRaftError for a run that succeeded, runs or waits, RunNotFound, RunExpired,
+        on: `budget` raises its limits. The failed step replays its calls through the turn of its last effect; with `fresh` it replays
+        none. Effects never run again. Raises AgentRaftError for a run that succeeded, runs or waits, RunNotFound, RunExpired,
         FingerprintMismatch.
         """
-        await self.reopen(run_id, budget=budget, by=by)
+        await self.reopen(run_id, budget=budget, by=by, fresh=fresh)
         return await self.resume(run_id)
 
-    async def reopen(self, run_id: str, *, budget: Budget | None = None, by: str = "") -> None:
+    async def reopen(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
         """`retry` without running it: it waits to be resumed or submitted."""
         runs = await self._ready()
         await runs.refuse_changed(check_run_id(run_id), again=True)
-        await reopen(runs.environment.logs, run_id, budget=budget, by=by)
+        await reopen(runs.environment.logs, run_id, budget=budget, by=by, fresh=fresh)
 
     async def result(self, run_id: str) -> RunResult:
         """The state of a run now, read from its log; changes nothing. Raises RunNotFound, RunExpired."""
@@ -586,15 +601,15 @@ class Coordinator:
         await self._decide(run_id, "deny", step, by, note)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question that a step of the run asks (`StepContext.ask`). Then `resume` it. The first answer counts.
+        """Answer a question of the run or of one of its child runs (`StepContext.ask`). Then `resume` it. The first answer counts.
 
         `question` = its text or its id, where the run asks several. Works from any process that reaches the store. Raises AgentRaftError if
         no step asks that, or `answer` is none of its options.
         """
         runs = await self._ready()
         logs = runs.environment.logs
-        state = await logs.fold(check_run_id(run_id))
-        if not await push(logs, run_id, answer_command(state, answer, question, by)):
+        state = await asking_run(logs, await logs.fold(check_run_id(run_id)), question)
+        if not await push(logs, state.run_id, answer_command(state, answer, question, by)):
             raise AgentRaftError(f"run {run_id} has finished; no step waits for an answer", run_id=run_id)
         await runs.look(run_id)
 

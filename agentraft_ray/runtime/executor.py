@@ -160,20 +160,20 @@ class LocalRecorder:
         self._call = call
         self._record = record
 
-    async def record(self, made: tuple[InnerCall, ...], cost: Cost) -> CallAcknowledged | None:
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
         """See `Recorder`."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        self._record(self._run, StepCalled(self._call, 0, made, cost), done)
+        self._record(self._run, StepCalled(self._call, 0, made, cost, sequence), done)
         return await done
 
     async def recorded(self, position: int) -> CallRecorded:
         """See `Recorder`."""
         return await self._run.outputs.fetch_call(position)
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
         """See `Recorder`."""
         assert self._children is not None
-        return await self._children.run(pipeline, task, run_id, budget, self._run.run_id)
+        return await self._children.run(pipeline, task, run_id, budget, self._run.run_id, retries=retries)
 
 
 class LocalExecutor:
@@ -238,8 +238,8 @@ class LocalExecutor:
     def waits(self, call: _Call) -> None:
         """See `JobHost`."""
         running = call.running
-        if isinstance(running, RunningStep) and running.is_async and (left_s := running.left_s()) is not None:
-            call.timer = asyncio.get_running_loop().call_later(left_s, call.stop, running)
+        if isinstance(running, RunningStep) and running.is_async:
+            running.watch_timeout()
 
     def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
         """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books its cost since."""

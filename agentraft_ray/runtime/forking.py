@@ -304,7 +304,7 @@ def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: 
     problem: LogCorrupted | None = None
     for shared in Sharing(origin, records, plan, at).most_first():
         if admitted.keys_of:
-            shared += _effects_behind(origin, records, shared, at)  # noqa: PLW2901
+            shared += _effects_behind(origin, records, shared, plan, at)  # noqa: PLW2901
         begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
         try:
             open_now = _folded(begun, shared).reservations
@@ -324,14 +324,24 @@ def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: 
     ) from problem
 
 
-def _effects_behind(origin: RunState, records: list[Record], shared: list[Record], at: int) -> list[Record]:
+def _effects_behind(origin: RunState, records: list[Record], shared: list[Record], plan: Plan, at: int) -> list[Record]:
     """The effects that have happened in the run of origin, and must not happen again because the step runs again. It cost the fork
     nothing."""
-    known = {record.id: record.stage for record in shared if isinstance(record, CallRecorded) and record.kind in ("effect", "run")}
+    calls = [record for record in shared if isinstance(record, CallRecorded) and record.stage not in ("reused", "waived")]
+    known = {record.id: record for record in calls if record.kind in ("effect", "run")}
     last = [record for effect in origin.effects.values() if isinstance(record := records[effect.position], CallRecorded)]
     # The shared records can end while an effect of another branch is under way, or between two of its tries.
-    missing = [record for record in last if known.get(record.id) not in ("ended", record.stage)]
-    return [replace(record, step=at, cost=FREE) for record in missing]
+    missing = [record for record in last if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)]
+    steps = [plan.index_of(origin.plan.name(record.step)) for record in missing]
+    # Without a path, the effect stands but is not part of any journal.
+    return [
+        replace(record, step=at if step is None else step, cost=FREE, path=b"", is_delivered=False)
+        for record, step in zip(missing, steps, strict=True)
+    ]
+
+
+def _has_succeeded(record: CallRecorded) -> bool:
+    return record.stage == "ended" and record.error is None
 
 
 def _folded(admitted: RunAdmitted, shared: list[Record]) -> RunState:

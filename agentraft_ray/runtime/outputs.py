@@ -291,7 +291,7 @@ def output_types(pipeline: Pipeline) -> list[OutputType]:
 
 def task_copy(task: TaskRecord) -> Task:
     """The task as one reader may have it: changes of its inputs stay there."""
-    return Task(task.goal, decode_output(task.inputs), task.id)
+    return Task(task.goal, decode_output(task.inputs), task.id, parent=task.parent)
 
 
 class PastType:

@@ -101,7 +101,7 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
             size_bytes=len(inputs),
             limit_bytes=limits.payload_bytes_max,
         )
-    return TaskRecord(goal, inputs, task_id)
+    return TaskRecord(goal, inputs, task_id, task.parent)
 
 
 def _text_of(task: Task, field: str) -> str:

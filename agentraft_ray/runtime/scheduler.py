@@ -246,6 +246,7 @@ R = TypeVar("R", bound=ActiveRun)
 _APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
 _NOTHING_NEAR: Mapping[int, bytes] = {}
+_EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
 
@@ -334,7 +335,7 @@ class Scheduler(Generic[R]):
         if not run.is_draining:
             run.is_draining = True
             run.machine.late = run.machine.late + self.executor.spent(run)
-            run.machine.drain(now)
+            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * run.hosted.compiled.limits.drain_s)
 
     def _broke(self, run: R, error: Exception) -> None:
         """Drop a run that cannot continue, without effect on the others."""

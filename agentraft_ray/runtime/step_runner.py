@@ -12,8 +12,8 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable
-from functools import partial
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
 from itertools import chain
 from typing import Any, Protocol, Self, TypeVar
 
@@ -21,10 +21,10 @@ import msgspec
 
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
 from agentraft_ray.identity import digest
-from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.attempt import leader
 from agentraft_ray.protocol.messages import (
+    Replay,
     RunStep,
     SpeculationReturned,
     StepAsked,
@@ -35,7 +35,11 @@ from agentraft_ray.protocol.messages import (
 from agentraft_ray.protocol.plan import Plan, StepSpec
 from agentraft_ray.protocol.records import TaskRecord
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, StepFunction
-from agentraft_ray.runtime.inner_calls import AttemptOver, Recorder, StepCalls
+from agentraft_ray.runtime.journal.bridges import AttemptOver, HostLoop
+from agentraft_ray.runtime.journal.execution import Execution, Recorder
+from agentraft_ray.runtime.journal.failures import is_final, unavailable_service
+from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.step_journal import StepJournal
 from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
 from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
 from agentraft_ray.runtime.threads import StepThreads, WatchedLoop
@@ -60,28 +64,32 @@ class StepHost(Protocol):
         """The way to the owner of the run, for inner calls."""
 
     def stop(self, running: RunningStep) -> None:
-        """The attempt waits for people, or its time is over: stop it, with `ended` as its event."""
+        """Stop an attempt that is suspended or has timed out, and report `running.ended()`."""
 
 
 class RunningStep:
     """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
 
     The clock starts when the function does: waiting for a thread does not count. Without a `host` it is speculative, and can record
-    nothing. `recorded` is for inner calls, see `StepCalls`.
+    nothing. `replay` is the history for its journal.
     """
 
     __slots__ = (
         "_began",
         "_billed",
-        "_calls",
+        "_compiled",
         "_coroutine",
         "_ctx",
         "_function",
         "_host",
+        "_journal",
         "_loop",
-        "_recorded",
+        "_replay",
         "_runner",
+        "_stopped_s",
+        "_stops",
         "_thread",
+        "_timer",
         "call",
         "is_async",
         "timeout_s",
@@ -91,12 +99,14 @@ class RunningStep:
         self,
         runner: StepRunner,
         call: Any,
-        function: StepFunction,
+        compiled: CompiledPipeline,
+        step: int,
         ctx: StepContext,
         timeout_s: float | None,
         host: StepHost | None = None,
-        recorded: tuple[tuple[bytes, int], ...] = (),
+        replay: Replay | None = None,
     ) -> None:
+        function: StepFunction = compiled.functions[step % compiled.plan.width]
         self.call = call
         self.timeout_s = timeout_s
         self.is_async = function.is_async
@@ -104,12 +114,16 @@ class RunningStep:
         self._function = function
         self._ctx = ctx
         self._host = host
-        self._recorded = recorded
+        self._compiled = compiled
+        self._replay = replay
+        self._stops: tuple[int, float] = (0, 0.0)  # how many calls have stopped the clock, and since when
+        self._stopped_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
         self._began = 0.0
         self._billed = FREE
         self._coroutine: Any = None  # what runs, to report where a step hangs
         self._thread: int | None = None
-        self._calls: StepCalls | None = None
+        self._journal: StepJournal | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
         """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
@@ -122,9 +136,9 @@ class RunningStep:
     async def run(self) -> StepReturned | StepRaised:
         """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
 
-        The host checks the time-out of an async function, by `left_s`. For a sync one, a timer set here calls the host's `stop`.
+        The host calls `watch_timeout` when an async function first suspends. For a sync function the timer is set here.
         """
-        ctx, timer = self._ctx, None
+        ctx = self._ctx
         self._loop = asyncio.get_running_loop()
         ctx.host = self
         labelled = running_step.set(ctx)
@@ -135,51 +149,90 @@ class RunningStep:
             else:
                 await self._runner.threads.take_room()
                 self._began = time.perf_counter()
-                if self.timeout_s is not None and self._host is not None:
-                    timer = self._loop.call_later(self.timeout_s, self._host.stop, self)
+                self.watch_timeout()
                 output = await self._runner.threads.call(self._in_thread, ctx)
                 self._thread = None
             if self.is_async or inspect.isawaitable(output):
                 self._coroutine = output
                 output = await output
+            if self._replay is not None and self._replay.effects:
+                await self.journal.check_output()
+            event = self._returned(output)
         except BaseException as error:
             if ends_us(error):
                 raise
-            return self.raised(error)
+            event = self.raised(error)
         finally:
-            ctx.host = _OVER
-            if self._calls is not None:
-                self._calls.close()
+            self._close()
             running_step.reset(labelled)
-            if timer is not None:
-                timer.cancel()
-        return self._returned(output)
+        if self._journal is not None:
+            await self._journal.execution.flush()
+        return event
+
+    def _close(self) -> None:
+        if self._journal is None:
+            self._ctx.host = _OVER
+        else:
+            self._journal.execution.close()
+        if self._timer is not None:
+            self._timer.cancel()
 
     def _in_thread(self, ctx: StepContext) -> Any:
         self._thread = threading.get_ident()
         return self._function.fn(ctx)
 
     @property
-    def calls(self) -> StepCalls:
-        """What the function calls through its context; made at the first call, since most steps have none."""
-        if self._calls is None:
-            host, function = self._host, self._function
-            why = "votes" if function.votes and host is not None else "is pure" if function.pure else ""
-            made = StepCalls(
-                self._ctx,
-                None if host is None else host.recorder(),
-                self._recorded,
-                self._runner.threads,
-                self._runner.bytes_max,
-                self.bill,
-                self._loop,
-                None if host is None else partial(host.stop, self),
-                why,
-                waits_in_thread=not self.is_async,
-            )
-            with _changing:  # the step may call from several threads
-                self._calls = self._calls or made
-        return self._calls
+    def journal(self) -> StepJournal:
+        """The journal of this execution. It is created at the first call, since most steps make none."""
+        with _changing:  # the step may call from several threads
+            if self._journal is None:
+                if self._ctx.host is _OVER:  # a copy of the context
+                    raise AttemptOver
+                self._journal = self._create_journal()
+        return self._journal
+
+    def _create_journal(self) -> StepJournal:
+        function, compiled, replay = self._function, self._compiled, self._replay or Replay()
+        root = Scope()
+        if function.votes:  # the samples of a vote share the step's journal
+            root = root.child(b"sample %d" % self._ctx.sample)
+            replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
+        loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
+        recorder = None if self._host is None else self._host.recorder()
+        execution = Execution(loop, self, recorder, replay, compiled.limits, compiled.plan.policies.outage_s)
+        return StepJournal(execution, root, replay, "votes" if function.votes else "is pure" if function.pure or recorder is None else "")
+
+    def suspend(self) -> None:
+        """See `Owner`."""
+        if self._host is not None:
+            self._host.stop(self)
+
+    @contextmanager
+    def clock_stopped(self) -> Iterator[None]:
+        """See `Owner`."""
+        count, since = self._stops
+        self._stops = (count + 1, since if count else time.perf_counter())
+        try:
+            yield
+        finally:
+            count, since = self._stops
+            self._stops = (count - 1, since)
+            if count == 1:
+                self._stopped_s += time.perf_counter() - since
+
+    def watch_timeout(self) -> None:
+        """Stop the step when its time is up. Time spent waiting for an unavailable service does not count."""
+        left_s = self.left_s()
+        if self._timer is not None:
+            self._timer.cancel()
+        if left_s is not None and self._host is not None:
+            self._timer = self._loop.call_later(max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout)
+
+    def _check_timeout(self) -> None:
+        if (self.left_s() or 0.0) > 0.0:
+            self.watch_timeout()
+        else:
+            self.suspend()
 
     @property
     def context(self) -> StepContext:
@@ -188,7 +241,10 @@ class RunningStep:
 
     def left_s(self) -> float | None:
         """How much of its time a running step has left; None where it has no bound."""
-        return None if self.timeout_s is None else self.timeout_s - (time.perf_counter() - self._began)
+        if self.timeout_s is None:
+            return None
+        count, since = self._stops
+        return self.timeout_s + self._stopped_s - ((since if count else time.perf_counter()) - (self._began or time.perf_counter()))
 
     def expire(self) -> None:
         """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
@@ -212,23 +268,29 @@ class RunningStep:
 
     def raised(self, error: BaseException) -> StepRaised:
         """The event for an attempt that ended in `error`."""
-        return self._raised(FailureCause.RAISED, described(error), error=error)
+        final = is_final(error)
+        return self._raised(FailureCause.NON_RETRYABLE if final else FailureCause.RAISED, described(error), final=final, error=error)
 
     @property
-    def is_asking(self) -> bool:
-        """Whether it waits for people, and for nothing else."""
-        return self._calls is not None and self._calls.is_asking
+    def is_suspended(self) -> bool:
+        """Whether its journal has stopped it, as opposed to its timeout."""
+        return self._journal is not None and self._journal.execution.pause is not None
 
     def ended(self) -> StepRaised | StepAsked:
-        """The event for an attempt that is stopped, with what it has booked so far: it waits for people, or its time is over."""
-        if self.is_asking:
-            return StepAsked(self.call, self.bill())
+        """Return the event for an attempt that the host stops: it was suspended, or has timed out."""
+        self._close()
+        pause = None if self._journal is None else self._journal.execution.pause
+        if pause is not None and pause.error is not None:
+            return msgspec.structs.replace(self.raised(pause.error), waited_s=pause.waited_s)
+        if pause is not None:
+            return StepAsked(self.call, self.bill(), pause.children, pause.children_due)
         place = at_work(self._coroutine, self._thread)
         where = f"; it was at {place}" if place else ""
         return self._raised(FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}")
 
     def called_off(self) -> StepRaised:
         """The event for an attempt that is no longer awaited: it only carries the bill."""
+        self._close()
         return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
 
     def _returned(self, output: Any) -> StepReturned | StepRaised:
@@ -247,7 +309,8 @@ class RunningStep:
     def _raised(self, cause: FailureCause, message: str, *, final: bool = False, error: BaseException | None = None) -> StepRaised:
         """The event; it is also logged in this process, where the author of the step looks first."""
         ctx, traceback = self._ctx, "" if error is None else traceback_of(error)
-        away = None if error is None else outage_of(error)
+        execution = None if self._journal is None else self._journal.execution
+        away = None if error is None or final else unavailable_service(error) if execution is None else execution.outage_in(error)
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         if away is None:
             words = "run %s: step %r failed, attempt %d: %s" + ("\n%s" if traceback else "")
@@ -258,15 +321,15 @@ class RunningStep:
             )
         if away is not None and self._function.pure:
             away = msgspec.structs.replace(away, is_harmless=True)
-        given = b"" if self._calls is None else self._calls.given
-        return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, given)
+        causes = () if execution is None or error is None else execution.causes_of(error)
+        return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
 
 
 class _Elsewhere:
     """What the context of a step has in the place of its host in another process."""
 
     @property
-    def calls(self) -> StepCalls:
+    def journal(self) -> StepJournal:
         raise AgentRaftError("the context of a step was sent to another process, where it can call nothing: do that in the step itself")
 
 
@@ -274,11 +337,12 @@ class _Over:
     """What the context of a step has in the place of its host when the step is over."""
 
     @property
-    def calls(self) -> StepCalls:
+    def journal(self) -> StepJournal:
         raise AttemptOver
 
 
 _OVER = _Over()
+_MIN_TIMER_S = 0.05
 _changing = threading.Lock()
 
 
@@ -409,7 +473,7 @@ class SpeculativeSteps:
             keys_of=asked.keys_of,
             prices=compiled.prices,
         )
-        running = RunningStep(self._runner, self.call, compiled.functions[step % compiled.plan.width], context, None)
+        running = RunningStep(self._runner, self.call, compiled, step, context, None)
         self._running.add(running)
         event = await running.run()
         self._running.discard(running)
@@ -460,7 +524,7 @@ class StepRunner:
             asked.keys_of,
             prices=compiled.prices,
         )
-        return RunningStep(self, asked.call, compiled.functions[step % plan.width], context, asked.timeout_s, host, asked.recorded)
+        return RunningStep(self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay)
 
 
 # --- the tasks that steps and verdicts run in -------------------------------------------------------------------------------------

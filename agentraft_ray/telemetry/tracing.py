@@ -173,7 +173,7 @@ class RunTrace:
                     self._settle(certificate.step, "rejected", record.cost, certificate.error_type)
                 case AttemptFailed():
                     self._settle(record.step, "failed", record.cost, record.cause)
-                case CallRecorded() if record.stage != "began":
+                case CallRecorded() if record.stage not in ("began", "reused", "waived"):
                     self._called(record)
                 case RolledBack():
                     self._rolled_back(record)

@@ -37,7 +37,6 @@ from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.ledger import Ledger
-from agentraft_ray.runtime import inner_calls
 from agentraft_ray.verifier import CallableVerifier
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, inline_bytes_max=100)

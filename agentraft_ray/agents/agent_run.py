@@ -1,0 +1,289 @@
+"""The journal of an agent's conversation. Every adapter that supports replay sends model calls, tool calls and approvals through it.
+
+A model call is identified by its position in the run, and a tool call by that position and its index in the response. The conversation is
+never digested, so a timestamp in the instructions does not invalidate the journal and each turn has a constant cost.
+
+    run = AgentRun(ctx, "support")
+    while ...:
+        turn = run.next_turn()
+        hint = await turn.hint()                        # append it to the conversation, permanently
+        response = await turn.model("gpt-5", request)   # `request` returns plain data and charges its cost
+        if await turn.approve(0, "refund", arguments):
+            result = await turn.tool(0, "refund", arguments, call_tool)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Awaitable, Callable, Collection
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NoReturn, TypeVar
+
+from agentraft_ray.agents.adapter import describe_rejection, running_step
+from agentraft_ray.agents.state import AgentState
+from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
+from agentraft_ray.identity import digest_of_parts
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.protocol.records import CallRecorded
+from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
+from agentraft_ray.runtime.journal.effects import EffectSpec
+from agentraft_ray.runtime.journal.failures import explicit_causes
+from agentraft_ray.runtime.journal.questions import checked_question
+from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments
+
+__all__ = ["LOST_RESULT", "AgentRun", "Turn", "enclosing_run"]
+
+T = TypeVar("T")
+
+LOST_RESULT = "The action was carried out, but its result is not available."
+"""The result of `Turn.tool` if a human confirms an effect whose result was lost."""
+
+_MAX_RECEIPT_CHARS = 2_000
+_enclosing: ContextVar[AgentRun | None] = ContextVar("agentraft_agent_run", default=None)
+
+
+def enclosing_run() -> AgentRun | None:
+    """Return the agent run whose tool is executing the calling code, or None."""
+    run = _enclosing.get()
+    return run if run is not None and run.ctx is running_step() else None  # a child run inherits its parent's context
+
+
+@dataclass(slots=True)
+class _Shared:
+    """The settings and state that an agent shares with its sub-agents. `snapshot` is the latest snapshot of `state`."""
+
+    state: AgentState | None
+    effects: frozenset[str]
+    repeatable: frozenset[str]
+    snapshot: bytes | None = None
+
+
+class _StateOfCall:
+    """Records the state with a tool call if it changed during that call, including inside a sub-agent's tools."""
+
+    def __init__(self, shared: _Shared, state: AgentState) -> None:
+        self._shared = shared
+        self._state = state
+        self._before = shared.snapshot
+
+    def capture(self) -> bytes | None:
+        shared = self._shared
+        shared.snapshot = self._state.capture() or shared.snapshot
+        return None if shared.snapshot is self._before else shared.snapshot
+
+    def restore(self, data: bytes) -> None:
+        self._state.restore(data)
+        self._shared.snapshot = data
+
+
+class AgentRun:
+    """One run of one agent inside a step. Create it in the task that runs the agent, before the first model call.
+
+    Args:
+        ctx: The context of the running step.
+        name: The agent's name. Runs with equal names in the same call are told apart by the order of their creation.
+        state: The per-run state that tools can reach. If it is mutable, the tools of this run execute one at a time.
+        effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+
+    Raises:
+        AgentRaftError: The step is not running under a coordinator.
+    """
+
+    def __init__(
+        self,
+        ctx: StepContext,
+        name: str,
+        *,
+        state: AgentState | None = None,
+        effects: Collection[str] = (),
+        repeatable: Collection[str] = (),
+    ) -> None:
+        if ctx.host is None:
+            raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
+        self.ctx = ctx
+        self.journal: StepJournal = ctx.host.journal
+        self._scope = self.journal.scope.child(b"agent", name.encode())
+        self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
+        self._tool_lock = asyncio.Lock()
+        self._is_main = True
+        self._turns = 0
+        self._failures: list[bytes] = []
+        self._feedback_number = -1  # of the latest rejection that is in the conversation
+
+    def nested(self, name: str) -> AgentRun:
+        """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints."""
+        run = AgentRun(self.ctx, name)
+        run._shared, run._is_main = self._shared, False
+        return run
+
+    def next_turn(self) -> Turn:
+        """Start the next turn: one model call and the tool calls that it requests. The previous turn must be finished."""
+        # If a retry repeats a failed call and it succeeds, the conversation differs from there on, so later turns must not be replayed.
+        failures = digest_of_parts(*sorted(self._failures))
+        self._turns += 1
+        return Turn(self, self._scope.child(b"turn %d" % self._turns, failures, is_turn=True), is_first=self._turns == 1)
+
+    async def fail(self, error: BaseException) -> NoReturn:
+        """End the attempt with `error` from outside the framework, which therefore cannot catch it."""
+        execution = self.journal.execution
+        await execution.host.enter(lambda bridge: bridge.on_host(execution.abort_with(error)))
+        raise AssertionError("the attempt has ended")
+
+
+class Turn:
+    """One turn of an agent. If a rejected step is retried, it continues after the turn that contains its last effect."""
+
+    def __init__(self, run: AgentRun, scope: Scope, *, is_first: bool) -> None:
+        self._run = run
+        self._journal = run.journal
+        self._scope = scope
+        self._is_first = is_first
+        self._approved: set[int] = set()
+        self._model_failures = 0
+
+    async def hint(self) -> str | None:
+        """Return a user message to append to the conversation before this turn's model call, or None.
+
+        It carries the hint of a rejection, and lists the effects that stand after a rollback or fork. Call this once per turn.
+        """
+        journal, run = self._journal, self._run
+        is_recorded = journal.execution.is_recorded
+        feedback = journal.feedback if journal.feedback is not None and journal.feedback[0] != run._feedback_number else None
+        is_due = feedback is not None or (self._is_first and journal.has_earlier_effects)
+        is_replayed = is_recorded(self._scope.next_path(b"hint"))
+        if not run._is_main or not (is_replayed or (is_due and not is_recorded(self._scope.next_path(b"model")))):
+            return None
+
+        async def compose() -> tuple[int, str]:
+            effects = await journal.execution.host.enter(journal.earlier_effects) if self._is_first else []
+            parts = [_describe_effects(effects) if effects else "", "" if feedback is None else describe_rejection(feedback[1])]
+            return run._feedback_number if feedback is None else feedback[0], "\n\n".join(filter(None, parts))
+
+        run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
+        return str(text)
+
+    async def model(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
+        """Return the model's response, from the journal or from `request`.
+
+        `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage. Other
+        exceptions are recorded and then propagate with their own type.
+        """
+        try:
+            response: T = await self._invoke(self._scope.child(b"model"), CallSpec(name=_label(name), fn=_as_async(request)))
+        except BaseException:
+            self._model_failures += 1
+            raise
+        return response
+
+    async def approve(self, index: int, tool: str, arguments: Any) -> bool:
+        """Ask a human whether the tool call at `index` may run. The question shows all arguments, and the answer covers one execution.
+
+        No one is asked about a repeat of an effect, because that only returns the first receipt.
+        """
+        journal = self._journal
+        text = f"May the agent call {tool} with {_as_json(arguments)}?"
+        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.payload_bytes_max)
+        is_repeat = tool not in self._run._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
+        is_approved = await journal.question(self._scope, question, None, b"%d" % index, known="yes" if is_repeat else None) == "yes"
+        if is_approved:
+            self._approved.add(index)
+        return bool(is_approved)
+
+    async def tool(
+        self,
+        index: int,
+        tool: str,
+        arguments: Any,
+        call: Callable[[], Awaitable[T]],
+        *,
+        is_effect: bool = False,
+        is_sub_agent: bool = False,
+        passthrough: tuple[type[BaseException], ...] = (),
+    ) -> T | str:
+        """Return the result of a tool call, from the journal or from `call`.
+
+        Args:
+            index: The position of the call in the model's response.
+            tool: The tool's name.
+            arguments: The arguments as JSON-compatible data.
+            call: Runs the tool and returns plain data. Its exceptions are recorded and then propagate with their own type.
+            is_effect: Whether to treat the call as an effect although it was not passed to `approve` or listed in `effects`.
+            is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
+            passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
+
+        Returns:
+            The value that `call` returned, or `LOST_RESULT`.
+        """
+        run, shared = self._run, self._run._shared
+        scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
+        name, digest, effect = _label(tool), b"", None
+        if is_effect or index in self._approved or tool in shared.effects:
+            effect_id = self._effect_id(tool, arguments, scope.path if tool in shared.repeatable else b"")
+            name, digest = _label(f"{tool} {_as_json(arguments)}"), effect_id
+            effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT)
+
+        async def call_in_run() -> T:
+            token = _enclosing.set(run)
+            try:
+                return await call()
+            finally:
+                _enclosing.reset(token)
+
+        async with run._tool_lock if shared.state is not None and shared.state.is_mutable else contextlib.nullcontext():
+            state: TrackedState | None = None if shared.state is None else _StateOfCall(shared, shared.state)
+            spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state)
+            result: T | str = await self._invoke(scope, spec, effect)
+        return result
+
+    def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:
+        step = self._run.ctx.step_name
+        return digest_of_parts(b"tool", step.encode(), tool.encode(), digest_of_arguments(arguments, tool), position)[:16]
+
+    async def _invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
+        try:
+            return await self._journal.invoke(scope, spec, effect)
+        except asyncio.CancelledError:
+            self._run._failures.append(scope.path)
+            raise
+        except (CallFailed, NonRetryableError) as failure:
+            self._run._failures.append(scope.path)
+            error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
+        if any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error)):
+            await self._run.fail(error)
+        raise error  # outside the handler, so that its own cause and context stay intact
+
+
+def _describe_effects(records: list[CallRecorded]) -> str:
+    lines = ["These actions were already carried out for this task. They stand, so do not repeat them:"]
+    for record in records:
+        if record.stage != "ended" or record.output is None or record.output.data is None:
+            outcome = "started, outcome unknown"
+        else:
+            outcome = _as_json(decode_output(record.output.data)) if record.error is None else record.error.message
+        lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + (" [truncated]" if len(outcome) > _MAX_RECEIPT_CHARS else ""))
+    return "\n".join(lines)
+
+
+def _as_async(fn: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+    async def call() -> T:
+        return await fn()
+
+    return call
+
+
+def _as_json(value: Any) -> str:
+    try:
+        return json.dumps(value, ensure_ascii=False, default=repr)
+    except TypeError:  # a key that JSON does not support
+        return repr(value)
+
+
+def _label(text: str) -> str:
+    label = text.encode("utf-8", "replace").decode()
+    return label if len(label) <= MAX_NAME_CHARS else label[: MAX_NAME_CHARS - 3] + "..."

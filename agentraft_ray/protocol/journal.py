@@ -1,0 +1,96 @@
+"""The journal of a step: the recorded outcomes that its next execution replays, and the rules for discarding them.
+
+An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment of `SEGMENT_BYTES`. The journal is part
+of the fold of the log. `agentraft_ray.runtime.journal` executes and replays the calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from agentraft_ray.protocol.messages import ReplayEntry
+from agentraft_ray.protocol.records import CallRecorded
+
+__all__ = ["SEGMENT_BYTES", "Journal", "enclosing_paths"]
+
+SEGMENT_BYTES = 12
+
+
+def enclosing_paths(path: bytes) -> Iterator[bytes]:
+    """Yield the paths of all entries and scopes that enclose `path`, outermost first."""
+    return (path[:end] for end in range(SEGMENT_BYTES, len(path), SEGMENT_BYTES))
+
+
+class _Outcome(NamedTuple):
+    position: int
+    is_pinned: bool
+
+
+class _EffectUse(NamedTuple):
+    id: bytes
+    position: int
+
+
+@dataclass(slots=True)
+class Journal:
+    """The journal of one step that has not committed yet.
+
+    Attributes:
+        outcomes: The outcomes that step code has received, by path, in log order.
+        effects: The effects and child runs that the step has requested, by path, including unfinished ones.
+        answers: The answers to the step's questions that it has not received yet, by question id.
+        retried_at: The log position at which the step last started a retry that may take a different course, or -1.
+        has_progressed: Whether a call has succeeded since then.
+    """
+
+    outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
+    effects: dict[bytes, _EffectUse] = field(default_factory=dict)
+    answers: dict[bytes, str] = field(default_factory=dict)
+    retried_at: int = -1
+    has_progressed: bool = False
+
+    def __bool__(self) -> bool:
+        return bool(self.outcomes or self.effects or self.answers)
+
+    def add(self, record: CallRecorded, position: int) -> None:
+        """Fold in the record at a log position. A later outcome for the same path replaces the earlier one."""
+        if record.stage == "void":
+            self.effects.pop(record.path, None)
+        elif record.stage == "waived":
+            for path in [path for path, use in self.effects.items() if use.id == record.id]:
+                del self.effects[path]
+                self.outcomes.pop(path, None)
+        elif record.kind in ("effect", "run") and (record.stage == "began" or record.is_delivered):
+            self.effects[record.path] = _EffectUse(record.id, position)
+        if record.is_delivered:
+            self.outcomes.pop(record.path, None)
+            self.outcomes[record.path] = _Outcome(position, record.is_pinned)
+            self.answers.pop(record.id, None)
+            self.has_progressed |= record.output is not None and record.error is None
+
+    def forget(self, paths: Collection[bytes], position: int) -> None:
+        """Discard the given outcomes, so that the retry that starts at `position` repeats these calls."""
+        for path in paths:
+            self.outcomes.pop(path, None)
+        self.retried_at, self.has_progressed = position, False
+
+    def rewind(self, position: int) -> None:
+        """Discard everything after the turn that contains the last effect, or everything if there is no effect."""
+        enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
+        ends = [use.position for use in self.effects.values()]
+        ends += [outcome.position for path, outcome in self.outcomes.items() if path in enclosing]
+        last = max(ends, default=-1)
+        later = [path for path, outcome in self.outcomes.items() if outcome.position > last and not (ends and outcome.is_pinned)]
+        self.forget(later, position)
+        self.answers.clear()
+
+    def to_replay(self) -> tuple[ReplayEntry, ...]:
+        """Return the outcomes that the step will request, in log order. Calls inside a finished call are not requested."""
+        outcomes = self.outcomes
+        return tuple(
+            ReplayEntry(path, outcome.position, outcome.position < self.retried_at)
+            for path, outcome in outcomes.items()
+            if not any(outer in outcomes for outer in enclosing_paths(path))
+        )

@@ -1,0 +1,275 @@
+"""The description of a call, and how it runs, is recorded and is replayed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from agentraft_ray.checkpoint.codec import decode_output, encode_output
+from agentraft_ray.errors import CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
+from agentraft_ray.limits import Limits
+from agentraft_ray.outages import Outage
+from agentraft_ray.pipeline import Step, StepContext
+from agentraft_ray.protocol.messages import InnerCall
+from agentraft_ray.protocol.records import CallRecorded, ErrorInfo
+from agentraft_ray.runtime.journal.bridges import Bridge
+from agentraft_ray.runtime.journal.execution import Backoff, Execution
+from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure
+from agentraft_ray.runtime.journal.scopes import Scope, current_scope
+from agentraft_ray.runtime.outputs import OutputType, PastType
+from agentraft_ray.runtime.sanitize import described, misfit_verdict
+from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
+
+__all__ = ["Call", "CallSpec", "Outcome", "TrackedState"]
+
+
+class TrackedState(Protocol):
+    """State outside the journal that a call may change, such as an agent's dependencies."""
+
+    def capture(self) -> bytes | None:
+        """Return a snapshot if the state has changed since the previous snapshot."""
+
+    def restore(self, data: bytes) -> None:
+        """Apply a snapshot."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallSpec:
+    """Describes a call.
+
+    Attributes:
+        name: The name in logs and errors.
+        fn: The sync or async function, with its arguments bound.
+        arguments: The digest of those arguments.
+        output_type: The declared type of the result, or None for plain data.
+        verify: The verifier that must pass the result.
+        timeout_s: The limit for each run of `fn`, in seconds.
+        waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as an error.
+        passthrough: Exceptions that a framework uses to leave a call that it will enter again. They are not outcomes.
+        state: The state that is recorded with the outcome and restored on replay.
+    """
+
+    name: str
+    fn: Callable[..., Any]
+    arguments: bytes = b""
+    output_type: OutputType | None = None
+    verify: Verifier | None = None
+    timeout_s: float | None = None
+    waits_for_outage: bool = True
+    passthrough: tuple[type[BaseException], ...] = ()
+    state: TrackedState | None = None
+
+
+class Outcome(NamedTuple):
+    """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the exception itself if it was just raised."""
+
+    data: bytes
+    error: ErrorInfo | None = None
+    state: bytes | None = None
+    outage: Outage | None = None
+    cause: Exception | None = None
+
+    @classmethod
+    def of(cls, record: CallRecorded) -> Outcome:
+        """Return the outcome in a record that includes its output."""
+        assert record.output is not None
+        assert record.output.data is not None
+        if record.error is None:
+            return cls(record.output.data, None, record.state)
+        cause, outage = decode_failure(record.output.data)
+        return cls(record.output.data, record.error, record.state, outage, cause)
+
+
+class Call:
+    """One call of a step. Subclasses change how a new outcome is produced.
+
+    Args:
+        finished: The outcomes of the calls that have finished inside calls that are still open, by the path of the enclosing call and then
+            by their own path. An enclosing function that runs again after an outage receives them again.
+    """
+
+    def __init__(
+        self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, Outcome]]
+    ) -> None:
+        self.execution = execution
+        self.bridge = bridge
+        self.scope = scope
+        self.spec = spec
+        self.is_cancelled = False
+        self.covers_effect = False  # its recorded outcome is, or encloses, an effect
+        self._finished = finished
+        self._began = time.perf_counter()
+
+    async def result(self) -> Any:
+        """Return the result of the call, from the journal if it is there. Raises CallFailed."""
+        execution, scope = self.execution, self.scope
+        outermost = next((outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope)
+        siblings = self._finished.setdefault(outermost, {})
+        try:
+            with execution.opened(self.bridge, scope):
+                outcome = siblings.get(scope.path) or await self._replayed() or await self.produce()
+        except asyncio.CancelledError:
+            self.is_cancelled = True
+            event = self.cancellation()
+            self.bridge.soon(lambda: execution.record_cancellation(scope, event))
+            raise
+        finally:
+            self._finished.pop(scope, None)
+        if outcome.outage is None:
+            siblings[scope.path] = outcome
+        return self._unwrap(outcome)
+
+    async def produce(self) -> Outcome:
+        """Run the function, record its outcome, and return that outcome when it is due."""
+        spec, backoff = self.spec, Backoff()
+        while True:
+            outcome = await self.attempt(spec.fn)
+            if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage or self.execution.recorder is None:
+                break
+            await self.wait_out(outcome, backoff)
+        verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""
+        event = InnerCall(
+            b"", "call", "ended", spec.name, spec.arguments, outcome.data, outcome.error, verifier, self.seconds, state=outcome.state
+        )
+        await self.deliver(event)
+        return outcome
+
+    def cancellation(self) -> InnerCall:
+        """Return the event that records the cancellation of this call."""
+        return InnerCall(b"", "call", "cancelled", self.spec.name, self.spec.arguments, seconds=self.seconds)
+
+    @property
+    def seconds(self) -> float:
+        """The time since the call was made."""
+        return time.perf_counter() - self._began
+
+    async def attempt(self, fn: Callable[[], Any]) -> Outcome:
+        """Run `fn` once inside this call's scope, and return its outcome."""
+        spec = self.spec
+        self.scope.restart()
+        token = current_scope.set(self.scope)
+        try:
+            with self.execution.running(self.scope):
+                output = await self.bridge.call(fn, spec.timeout_s)
+                outcome = Outcome(self.encode(output))
+                if spec.verify is not None:
+                    await self.bridge.on_host(_verify(spec.verify, spec, outcome.data, self.execution.host.ctx, self.execution.limits))
+        except spec.passthrough:
+            raise
+        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+            outcome = self.failed(error)
+        finally:
+            current_scope.reset(token)
+        if outcome.error is None:
+            self.execution.note_success(spec.name, is_live=True)
+        return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
+
+    def encode(self, output: Any) -> bytes:
+        """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
+        data, limit = encode_output(output, self.spec.output_type), self.execution.limits.payload_bytes_max
+        if len(data) > limit:
+            raise PayloadTooLarge(
+                f"the result of {self.spec.name!r} must be at most {limit:,} bytes, got {len(data):,}. "
+                "Store it elsewhere and return a reference.",
+                step=self.execution.host.ctx.step_name,
+                size_bytes=len(data),
+                limit_bytes=limit,
+            )
+        return data
+
+    def failed(self, error: Exception) -> Outcome:
+        """Return the outcome for an exception of the function."""
+        name, outage = self.spec.name, self.execution.outage_in(error)
+        if isinstance(error, CallRejected):
+            info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
+        else:
+            info = ErrorInfo(CallFailed.__name__, f"{name!r} failed: {described(error)}", {"call": name, "kind": type(error).__name__})
+        return Outcome(encode_failure(error, outage), info, None, outage, error)
+
+    async def wait_out(self, outcome: Outcome, backoff: Backoff) -> None:
+        """Wait until the function may run again after an outage. If it has changed tracked state, only a replay can undo that."""
+        assert outcome.cause is not None
+        assert outcome.outage is not None
+        waiting = self.execution.wait_out(self.scope, self.spec.name, outcome.cause, outcome.outage, None if outcome.state else backoff)
+        await self.bridge.on_host(waiting)
+
+    async def deliver(self, event: InnerCall) -> None:
+        """Record the outcome of this call, and return when step code may see it."""
+        execution = self.execution
+        reply = await self.bridge.on_host(execution.write(execution.outcome(self.scope, event)))
+        is_in_effect = any(outer.is_effect for outer in self.scope.lineage() if outer is not self.scope)
+        if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
+            await self.bridge.on_host(execution.stop())
+
+    async def restore(self, outcome: Outcome) -> None:
+        """Apply the state that was recorded with an outcome."""
+        state, snapshot = self.spec.state, outcome.state
+        if state is not None and snapshot is not None:
+            await self._guarded(lambda: state.restore(snapshot))
+
+    async def _replayed(self) -> Outcome | None:
+        execution = self.execution
+        record = await self.bridge.on_host(execution.replay(self.scope.path)) if execution.is_recorded(self.scope.path) else None
+        if record is None:
+            return None
+        if self.covers_effect:
+            execution.pin_open_calls(self.scope)
+        outcome = Outcome.of(record)
+        await self.restore(outcome)
+        return outcome
+
+    async def _guarded(self, action: Callable[[], Any]) -> Any:
+        """Run an action on tracked state. If it fails, the step fails, because a framework would show the error to its model."""
+        try:
+            return action()
+        except Exception as error:  # noqa: BLE001 - the error ends the attempt
+            return await self.bridge.on_host(self.execution.abort_with(error))
+
+    def _unwrap(self, outcome: Outcome) -> Any:
+        if outcome.error is None:
+            self.execution.note_success(self.spec.name, is_live=False)
+            return decode_output(outcome.data, PastType(self.spec.output_type))
+        kind = CallRejected if outcome.error.kind == CallRejected.__name__ else CallFailed
+        failure = kind(outcome.error.message, **outcome.error.fields)
+        assert outcome.cause is not None
+        self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage)
+        raise failure from outcome.cause
+
+
+async def _verify(verifier: Verifier, spec: CallSpec, data: bytes, ctx: StepContext, limits: Limits) -> None:
+    """Raise CallRejected unless the result passes. A verifier that fails is called a few more times, and never counts as a pass."""
+    assert spec.output_type is not None
+    try:
+        output = spec.output_type.decode(data, is_new=True)
+    except OutputMismatch as error:
+        raise _rejection(spec.name, misfit_verdict(error)) from None
+
+    def as_step(_: StepContext) -> Awaitable[Any] | Any:
+        return spec.fn()
+
+    as_step.__annotations__["return"] = spec.output_type.annotation
+    request = VerifyInput(ctx.task, Step(spec.name, as_step), output, None, ctx.attempt, limits.verifier_timeout_s)
+    for attempt in range(limits.verifier_faults_max):
+        if attempt:
+            await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
+        verdict = await ask(verifier, request)
+        ctx.cost = ctx.cost + Cost(verdict.cost.tokens, verdict.cost.usd, 0.0, verdict.cost.known_usd)
+        if verdict.kind is not VerdictKind.FAULT:
+            break
+    if not verdict.passed:
+        raise _rejection(spec.name, verdict)
+
+
+def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
+    verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
+    return CallRejected(
+        f"{verdict.verifier} {verb} the result of {name!r}: {verdict.reasoning or verdict.hint or verdict.error_type}",
+        call=name,
+        kind=CallRejected.__name__,
+        error_type=verdict.error_type.value,
+        hint=verdict.hint or "",
+    )

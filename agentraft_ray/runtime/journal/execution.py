@@ -1,0 +1,439 @@
+"""One execution of a step function: it writes and replays outcomes, waits out outages, and suspends the step when it can only wait."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import NamedTuple, NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray.limits import Limits
+from agentraft_ray.outages import Outage
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
+from agentraft_ray.protocol.plan import BudgetSpec
+from agentraft_ray.protocol.records import CallRecorded, Wait
+from agentraft_ray.result import RunResult
+from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge, HostLoop
+from agentraft_ray.runtime.journal.delivery import DeliveryOrder
+from agentraft_ray.runtime.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.sanitize import described
+from agentraft_ray.taxonomy import Cost
+
+__all__ = ["Backoff", "Execution", "Owner", "Pause", "Recorder"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_SUSPEND_DELAY_S = 0.02  # lets step code make its next call, so that a human sees parallel questions together
+_BUSY_IDLE_FACTOR = 15  # the idle limit is this much longer while a call is running, since that call may still request the entry
+_FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
+
+
+class Recorder(Protocol):
+    """The connection from a running step to the owner of its run. It is used on the host's event loop."""
+
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
+        """Append journal events to the log and return when they are durable. Return None if the attempt was abandoned."""
+
+    async def recorded(self, position: int) -> CallRecorded | None:
+        """Return the record at a log position, including its output. Return None if the attempt was abandoned."""
+
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+        """Run a child until it finishes or waits; see `ChildRuns.run`."""
+
+
+class Owner(Protocol):
+    """The running step that an execution belongs to. It is used on the host's event loop."""
+
+    def bill(self) -> Cost:
+        """Return the cost since the previous call of this method."""
+
+    def suspend(self) -> None:
+        """Stop the step from outside. `Execution.pause` holds the reason."""
+
+    def clock_stopped(self) -> AbstractContextManager[None]:
+        """Return a context manager during which the step's timeout does not advance."""
+
+
+class Pause(NamedTuple):
+    """The reason why an execution cannot continue: an error, waiting child runs, or (if neither is set) an open question."""
+
+    error: BaseException | None = None
+    waited_s: float = 0.0
+    children: tuple[Wait, ...] = ()
+    children_due: float | None = None
+
+
+@dataclass(slots=True)
+class Backoff:
+    """The waits of one call for an unavailable service, in seconds."""
+
+    waited_s: float = 0.0
+    next_s: float = _FIRST_BACKOFF_S
+
+
+class _Failure(NamedTuple):
+    path: bytes
+    error: BaseException | None  # None for a cancelled call
+    outage: Outage | None = None
+
+
+@dataclass(slots=True)
+class _Write:
+    event: InnerCall
+    done: asyncio.Future[None]
+    reply: CallAcknowledged | None = None
+
+
+class Execution:
+    """The state that all calls of one execution of a step share.
+
+    Args:
+        host: The event loop and threads that run the step.
+        owner: The running step.
+        recorder: The connection to the run's owner, or None for a speculative step, which records nothing.
+        replay: The history to start from.
+        limits: The pipeline's limits.
+        outage_timeout_s: How long the run waits for an unavailable service in total.
+
+    Attributes:
+        deliveries: A counter that increases whenever a call succeeds.
+        pause: The reason why the step was suspended, or None.
+    """
+
+    def __init__(
+        self, host: HostLoop, owner: Owner, recorder: Recorder | None, replay: Replay, limits: Limits, outage_timeout_s: float
+    ) -> None:
+        self.host = host
+        self.recorder = recorder
+        self.limits = limits
+        self.is_closed = False
+        self.deliveries = 0
+        self.pause: Pause | None = None
+        self._owner = owner
+        self._entries = {entry.path: entry for entry in replay.entries}
+        self._order = DeliveryOrder(replay.entries, self.idle_limit_s, self._warn_skipped)
+        self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
+        self._is_probing = replay.is_probing
+        self._open: dict[Scope, int] = {}  # calls in progress, with the number of tasks that work on each
+        self._running: set[Scope] = set()  # calls whose function is running
+        self._paused: dict[Scope, Pause] = {}
+        self._waits: set[asyncio.Future[None]] = set()
+        self._queue: deque[_Write] = deque()
+        self._writer: asyncio.Task[None] | None = None
+        self._sequence = 0
+        self._failures: list[_Failure] = []  # in the order in which step code received them
+        self._handled = 0  # how many of them step code has continued after
+        self._succeeded: set[str] = set()
+        self._has_warned = False
+        self._suspension: asyncio.TimerHandle | None = None
+
+    # --- calls in progress ---------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
+        """Keep the step from being suspended while a call is in progress."""
+        self._open[scope] = self._open.get(scope, 0) + 1
+        try:
+            yield
+        finally:
+            self._open[scope] -= 1
+            if not self._open[scope]:
+                del self._open[scope]
+            if self._paused:
+                bridge.soon(self._consider_suspending)
+
+    @contextmanager
+    def running(self, scope: Scope) -> Iterator[None]:
+        """Mark the function of a call as running."""
+        self._running.add(scope)
+        try:
+            yield
+        finally:
+            self._running.discard(scope)
+
+    @contextmanager
+    def as_effect(self, scope: Scope) -> Iterator[None]:
+        """Let a call, and the calls inside it, finish even if the attempt ends."""
+        scope.is_effect = True
+        try:
+            yield
+        finally:
+            scope.is_effect = False
+
+    def pin_open_calls(self, scope: Scope) -> None:
+        """Keep the turn of an effect, and the calls that run in parallel with it, if the journal is rewound to that effect."""
+        for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
+            other.is_pinned = True
+
+    def idle_limit_s(self) -> float:
+        """Return how long to wait for the step to request a recorded entry, in seconds."""
+        is_busy = not self._running.isdisjoint(self._innermost_calls())
+        return self.limits.replay_idle_s * (_BUSY_IDLE_FACTOR if is_busy else 1)
+
+    def _innermost_calls(self) -> set[Scope]:
+        calls = set(self._open)
+        return calls - {outer for call in calls if call.parent is not None for outer in call.parent.lineage()}
+
+    # --- replay --------------------------------------------------------------------------------------------------------------
+
+    def is_recorded(self, path: bytes) -> bool:
+        """Return True if the outcome at `path` is still to be replayed."""
+        return path in self._entries
+
+    async def replay(self, path: bytes) -> CallRecorded | None:
+        """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
+
+        A call that step code cancelled has no outcome, so it waits to be cancelled again. If that does not happen, the result is None.
+        """
+        with self._order.requested(path):
+            record = await self.read(self._entries.pop(path).position)
+            turn = self._new_wait()
+            self._order.replay(path, turn)
+            await turn
+            if record.stage != "cancelled":
+                return record
+            with self._order.held():
+                await self.sleep(record.seconds + self.limits.replay_idle_s)
+            return None
+
+    async def read(self, position: int) -> CallRecorded:
+        """Return the record at a log position. Runs on the host's event loop."""
+        assert self.recorder is not None
+        record = await self.recorder.recorded(position)
+        if record is None:
+            await self.stop()
+        return record
+
+    def _warn_skipped(self, entry: ReplayEntry) -> None:
+        if not self._has_warned:  # later differences follow from the first
+            self._has_warned = True
+            self.host.detach(self._warn(entry))
+
+    async def _warn(self, entry: ReplayEntry) -> None:
+        record, ctx = await self.read(entry.position), self.host.ctx
+        _log.warning(
+            "run %s: step %r did not repeat its recorded call %r, so this replay is not exact. Step code must make the same calls with the "
+            "same arguments each time. Use ctx.now() and ctx.random(), and move other I/O into ctx.call().",
+            ctx.run_id,
+            ctx.step_name,
+            record.name,
+            extra={"run_id": ctx.run_id},
+        )
+
+    # --- writing -------------------------------------------------------------------------------------------------------------
+
+    def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
+        """Return `event` as the outcome that step code receives for the call `scope`."""
+        is_pinned = scope.is_pinned or any(outer.is_pinned for outer in scope.lineage() if outer.is_turn)
+        return replace(event, path=scope.path, is_delivered=True, is_pinned=is_pinned)
+
+    async def write(self, event: InnerCall) -> CallAcknowledged | None:
+        """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop.
+
+        An outcome returns when it is due for delivery.
+        """
+        write = self._enqueue(event)
+        await write.done
+        return write.reply
+
+    async def request(self, event: InnerCall) -> CallAcknowledged:
+        """Record an event like `write`, but do not return if the attempt is over."""
+        reply = await self.write(event)
+        if reply is None or self.is_closed:
+            await self.stop()
+        return reply
+
+    def record_cancellation(self, scope: Scope, event: InnerCall) -> None:
+        """Record that step code cancelled a call. The record precedes everything that the step does afterwards."""
+        if not self.is_closed:
+            self._failures.append(_Failure(scope.path, None))
+            self.write_later(self.outcome(scope, event))
+
+    def write_later(self, event: InnerCall) -> None:
+        """Queue an event without waiting for it. It still precedes all later events."""
+        self._enqueue(event).done.cancel()
+
+    async def flush(self) -> None:
+        """Wait until all queued events are recorded."""
+        if self._writer is not None:
+            await asyncio.wait([self._writer])
+
+    def _enqueue(self, event: InnerCall) -> _Write:
+        write = _Write(replace(event, is_delivered=False) if self.is_closed else event, self.host.loop.create_future())
+        is_late_result = event.kind == "effect" and event.stage in ("ended", "interrupted", "void")
+        if self.recorder is None or (self.is_closed and not is_late_result):
+            write.reply = None if self.is_closed else CallAcknowledged(0)
+            write.done.set_result(None)
+            return write
+        self._queue.append(write)
+        if self._writer is None:
+            self._writer = self.host.loop.create_task(self._write_queue(self.recorder))
+        return write
+
+    async def _write_queue(self, recorder: Recorder) -> None:
+        """Send one message at a time, so that the log and step code see the outcomes in the same order."""
+        try:
+            while self._queue:
+                batch = [self._queue.popleft()]
+                while self._queue and batch[-1].event.stage != "began":
+                    batch.append(self._queue.popleft())
+                self._sequence += 1
+                try:
+                    reply = await recorder.record(tuple(write.event for write in batch), self._owner.bill(), self._sequence)
+                except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
+                    self.abort(error)
+                    reply = None
+                for write in batch:
+                    self._acknowledge(write, None if reply is None or reply.is_abandoned else reply)
+        finally:
+            self._writer = None
+
+    def _acknowledge(self, write: _Write, reply: CallAcknowledged | None) -> None:
+        if write.done.done():
+            return
+        write.reply = reply
+        if reply is None or self.is_closed or not write.event.is_delivered:
+            write.done.set_result(None)
+        else:
+            self._waits.add(write.done)
+            write.done.add_done_callback(self._waits.discard)
+            self._order.enqueue(write.done)
+
+    # --- failures ------------------------------------------------------------------------------------------------------------
+
+    def note_call(self) -> None:
+        """Note that step code makes another call, and so has handled the failures that it received."""
+        self._handled = len(self._failures)
+
+    def note_success(self, name: str, *, is_live: bool) -> None:
+        """Note that a call returned a result."""
+        self._succeeded.add(name)
+        self.deliveries += 1
+        self._is_probing &= not is_live
+
+    def note_failure(self, path: bytes, error: BaseException, outage: Outage | None) -> None:
+        """Note that step code receives `error` from the call at `path`."""
+        self._failures.append(_Failure(path, error, outage))
+
+    def causes_of(self, error: BaseException) -> tuple[bytes, ...]:
+        """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them."""
+        chain = {id(cause) for cause in explicit_causes(error)}
+        paths: list[bytes] = []
+        for index, failure in enumerate(self._failures):
+            if index >= self._handled or id(failure.error) in chain or (paths and failure.error is None):
+                paths.append(failure.path)
+        return tuple(filter(None, paths))
+
+    def outage_in(self, error: BaseException) -> Outage | None:
+        """Return the outage that caused `error`. A replayed error reports the outage that was recorded with it."""
+        chain = {id(cause) for cause in explicit_causes(error)} if self._failures and not isinstance(error, BaseExceptionGroup) else ()
+        known = next((failure for failure in reversed(self._failures) if id(failure.error) in chain), None)
+        return unavailable_service(error) if known is None else known.outage
+
+    # --- waiting -------------------------------------------------------------------------------------------------------------
+
+    async def wait_out(self, scope: Scope, name: str, error: BaseException, outage: Outage, backoff: Backoff | None) -> None:
+        """Wait before a call tries an unavailable service again. Runs on the host's event loop.
+
+        If the outage lasts too long, or `backoff` is None, the step is suspended instead and this does not return.
+        """
+        waited_s = 0.0 if backoff is None else backoff.waited_s
+        delay_s = 0.0 if backoff is None else max(outage.retry_after_s or 0.0, backoff.next_s) * random.uniform(1.0, 1.2)  # noqa: S311
+        if backoff is None or outage.needs_operator or self._is_probing or waited_s + delay_s > self._max_outage_wait_s:
+            self.note_failure(b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded))
+            await self.wait_outside(scope, Pause(error, waited_s))
+        if not waited_s:
+            ctx = self.host.ctx
+            message = "run %s: call %r of step %r is waiting for an unavailable service: %s"
+            _log.warning(message, ctx.run_id, name, ctx.step_name, described(error), extra={"run_id": ctx.run_id})
+        backoff.waited_s, backoff.next_s = waited_s + delay_s, min(2 * backoff.next_s, _MAX_BACKOFF_S)
+        with self._owner.clock_stopped():
+            await self.sleep(delay_s)
+
+    async def sleep(self, delay_s: float) -> None:
+        """Sleep, and do not return if the attempt ends meanwhile. Runs on the host's event loop."""
+        wait = self._new_wait()
+        try:
+            await asyncio.wait([wait], timeout=delay_s)
+            if self.is_closed:
+                await self.stop()
+        finally:
+            wait.cancel()
+
+    async def wait_for_others(self, scope: Scope, delay_s: float) -> None:
+        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so block too."""
+        if self._paused:
+            await self.wait_outside(scope, next(iter(self._paused.values())))
+        await self.sleep(delay_s)
+
+    async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
+        """Block a call until the step is suspended, which happens when all its other calls have finished or are blocked too."""
+        self._paused[scope] = pause
+        self._consider_suspending()
+        try:
+            await self.stop()
+        finally:
+            del self._paused[scope]
+
+    async def stop(self) -> NoReturn:
+        """Block until the host ends the attempt. Step code never sees an exception that it could mistake for a failed call."""
+        await self._new_wait()
+        raise AttemptOver
+
+    def abort(self, error: BaseException) -> None:
+        """End the attempt with `error` from outside. Runs on the host's event loop."""
+        if not self.is_closed:
+            self.pause = Pause(error)
+            self._owner.suspend()
+
+    async def abort_with(self, error: BaseException) -> NoReturn:
+        """Call `abort` and do not return."""
+        self.abort(error)
+        await self.stop()
+
+    def close(self) -> None:
+        """End the execution. Waiting calls are cancelled; effects in flight continue, and their results are recorded."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self._order.close()
+        if self._suspension is not None:
+            self._suspension.cancel()
+        for wait in list(self._waits):
+            wait.cancel()
+        self.host.close(has_effects=any(scope.is_effect for scope in list(self._open)))
+
+    def _new_wait(self) -> asyncio.Future[None]:
+        """Return a future that is cancelled when the execution ends."""
+        wait: asyncio.Future[None] = self.host.loop.create_future()
+        if self.is_closed:
+            wait.cancel()
+        self._waits.add(wait)
+        wait.add_done_callback(self._waits.discard)
+        return wait
+
+    def _consider_suspending(self) -> None:
+        if self._suspension is not None:
+            self._suspension.cancel()
+        if not self.is_closed:
+            self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
+
+    def _suspend_if_idle(self) -> None:
+        if not self._paused or not self._innermost_calls() <= self._paused.keys():
+            return
+        if self._writer is not None:
+            self._consider_suspending()
+            return
+        pauses = list(self._paused.values())
+        waits = [pause for pause in pauses if pause.error is None]
+        due = min((pause.children_due for pause in waits if pause.children_due is not None), default=None)
+        self.pause = Pause(children=tuple(wait for pause in waits for wait in pause.children), children_due=due) if waits else pauses[0]
+        self._owner.suspend()

@@ -1,0 +1,67 @@
+"""Scopes give every call of a step a path that is the same in each execution, even if other calls are replayed without running."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+from agentraft_ray.identity import digest_of_parts
+from agentraft_ray.protocol.journal import SEGMENT_BYTES
+
+__all__ = ["Scope", "current_scope"]
+
+_counting = threading.Lock()  # a step may call from several threads
+
+
+class Scope:
+    """A node in the tree of a step's calls: the step itself, a call, an agent run, or one turn of an agent.
+
+    Attributes:
+        path: The identity of this node.
+        parent: The enclosing node, or None for the step.
+        is_turn: Whether the calls in this scope stay together when the journal is rewound to an effect.
+        is_effect: Whether this is an effect in flight.
+        is_pinned: Whether this node was open while an effect ran.
+    """
+
+    __slots__ = ("_counts", "is_effect", "is_pinned", "is_turn", "parent", "path")
+
+    def __init__(self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False) -> None:
+        self.path = path
+        self.parent = parent
+        self.is_turn = is_turn
+        self.is_effect = False
+        self.is_pinned = False
+        self._counts: Counter[bytes] = Counter()
+
+    def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
+        """Create the next child with this identity. Children with equal identities are numbered in the order of creation."""
+        key = digest_of_parts(*identity)
+        with _counting:
+            path = self._path_of(key)
+            self._counts[key] += 1
+        return Scope(path, self, is_turn=is_turn)
+
+    def next_path(self, *identity: bytes) -> bytes:
+        """Return the path that the next child with this identity will have."""
+        return self._path_of(digest_of_parts(*identity))
+
+    def restart(self) -> None:
+        """Number the children from the start again, because the function of this call runs again."""
+        self._counts.clear()
+
+    def lineage(self) -> Iterator[Scope]:
+        """Yield this scope and then its ancestors."""
+        scope: Scope | None = self
+        while scope is not None:
+            yield scope
+            scope = scope.parent
+
+    def _path_of(self, key: bytes) -> bytes:
+        return self.path + digest_of_parts(key, b"%d" % self._counts[key])[:SEGMENT_BYTES]
+
+
+current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=None)
+"""The call whose function is running, or None in the code of the step itself."""
