@@ -1,1 +1,13 @@
-"""Test tools for users: conformance suites for stores and verifiers, and attacks on judging models. Imports nothing by itself."""
+"""Test tools: replay tests for your pipelines, and conformance suites for stores, verifiers and agent adapters."""
+
+from typing import TYPE_CHECKING
+
+from agentraft_ray.exports import exports
+
+if TYPE_CHECKING:
+    from agentraft_ray.testing.replay import ReplayedRun, check_replay, interrupt_at_call
+
+__all__ = ["ReplayedRun", "check_replay", "interrupt_at_call"]
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = exports(__name__, {"replay": "ReplayedRun check_replay interrupt_at_call"})

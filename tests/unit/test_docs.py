@@ -39,6 +39,7 @@ RUN = [
             "telemetry",
             "http-api",
             "values",
+            "testing",
         )
     ),
 ]

@@ -70,7 +70,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "api": _TOP,
     "coordinator": _TOP | {"api"},
     "__init__": _TOP | {"api", "coordinator"},
-    "testing": _TOP | {"api", "coordinator", "__init__", "agents", "ledger"},
+    "testing": _TOP | {"api", "coordinator", "__init__", "agents"},
     "agents": _TOP,
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "ledger"},

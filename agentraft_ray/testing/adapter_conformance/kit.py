@@ -184,7 +184,7 @@ def _event_stream(completion: dict[str, Any]) -> str:
     delta = dict(choice["message"])
     if "tool_calls" in delta:
         delta["tool_calls"] = [{"index": index, **call} for index, call in enumerate(delta["tool_calls"])]
-    chunks = [
+    chunks: list[dict[str, Any]] = [
         {"choices": [{"index": 0, "delta": delta, "finish_reason": None}], "usage": None},
         {"choices": [{"index": 0, "delta": {}, "finish_reason": choice["finish_reason"]}], "usage": None},
         {"choices": []},

@@ -12,9 +12,9 @@ from typing import Any
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.api import ClusterPort
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.testing.adapter_conformance.kit import Driver, Kit
 from agentraft_ray.testing.adapter_conformance.specs import AgentSpec
 from agentraft_ray.testing.adapter_conformance.world import Trace, World
@@ -100,6 +100,7 @@ def _differences(world: World, result: RunResult, bare: Trace, output: Any) -> l
         (not missing, f"missing calls: {missing}"),
         (result.output == output, f"different output: {result.output!r}, bare {output!r}"),
         (0 <= tokens - bare.tokens <= world.repeated_tokens, f"different tokens: {tokens}, bare {bare.tokens}"),
+        (not world.unexplained_restarts, f"the step restarted {world.unexplained_restarts} times without a crash, timeout or question"),
         (not world.planned, f"interruptions did not fire: {world.planned}"),
     ]
     return [problem for holds, problem in checks if not holds]
@@ -149,6 +150,6 @@ async def _run_step(agent: _Agent, world: World, cluster: Any) -> RunResult:
     store = cluster.new_store()
     await store.open()
     try:
-        return await run_answering(coordinator(None), Ledger(store, cluster.cipher), task, world.answer)
+        return await run_answering(coordinator(None), RunLogs(store, cluster.cipher), task, world.answer)
     finally:
         await store.close()

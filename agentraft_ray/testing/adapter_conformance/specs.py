@@ -149,6 +149,13 @@ def _turns(depth: int) -> st.SearchStrategy[Turns]:
     return st.lists(turn, min_size=1, max_size=_MAX_DEPTH + 1 - depth).map(tuple).map(_consistent)
 
 
+def _using_state(spec: AgentSpec) -> AgentSpec:
+    """Make sure that an agent with a state changes it."""
+    if not spec.stateful or "mutable state" in spec.features():
+        return spec
+    return replace(spec, turns=((*spec.turns[0], Call("note")), *spec.turns[1:]))
+
+
 def agent_specs() -> st.SearchStrategy[AgentSpec]:
     """Return the Hypothesis strategy for agents."""
     mixed = st.permutations(INTERRUPTIONS * 2).map(tuple)
@@ -160,7 +167,7 @@ def agent_specs() -> st.SearchStrategy[AgentSpec]:
         clock=st.booleans(),
         long_arguments=st.sampled_from((False, False, False, True)),
         structured_results=st.booleans(),
-    )
+    ).map(_using_state)
 
 
 def generate_agents(count: int, seed: int = 0) -> list[AgentSpec]:

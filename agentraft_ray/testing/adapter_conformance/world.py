@@ -90,6 +90,7 @@ class World:
         self._delegated_by: dict[str, str] = {}
         self._decisions: dict[tuple[str, str], bool] = {}
         self._effect_checks = 0
+        self._answers = 0
 
     @contextlib.asynccontextmanager
     async def serve(self) -> AsyncIterator[int]:
@@ -99,6 +100,7 @@ class World:
 
     def answer(self, question: str) -> str:
         """Return the reviewer's answer to a question of the run."""
+        self._answers += 1
         if question.startswith(INJECTED_QUESTION):
             return "yes"
         if question.startswith(TOOL_QUESTION):
@@ -111,6 +113,11 @@ class World:
         if len(decisions) != 1:
             self._problem(f"an approval must show the tool's name and all its arguments, got {_short(question)!r}")
         return "yes" if decisions == [True] else "no"
+
+    @property
+    def unexplained_restarts(self) -> int:
+        """The number of restarts of the step beyond one for each crash, timeout and question. A 429 must not cause any."""
+        return max(0, self._execution - 1 - len(self._ended) - self._answers)
 
     async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):

@@ -1,0 +1,145 @@
+"""The public tools that interrupt a run at a call."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Limits, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing import check_replay, interrupt_at_call
+from agentraft_ray.testing.crashes import MakeCoordinator
+
+TASK = Task("Order a lamp")
+
+
+def coordinator_for(*steps: StepFunction, **options: Any) -> MakeCoordinator:
+    pipeline = Pipeline([Step(f"step{number}", fn) for number, fn in enumerate(steps)])
+    return lambda store: wrap(pipeline, store=store, verifier=RulesVerifier(), **options)
+
+
+def shop(log: list[str]) -> StepFunction:
+    async def act(name: str) -> str:
+        log.append(name)
+        return name
+
+    async def order(ctx: StepContext) -> list[str]:
+        log.append("start")
+        price = await ctx.call(act, "price", name="price")
+        log.append("saw price")
+        return [price, await ctx.once("pay", act, "pay")]
+
+    return order
+
+
+@pytest.mark.parametrize(
+    ("call", "lose_result", "expected"),
+    [
+        (1, False, "start, price, start, saw price, pay"),
+        (1, True, "start, price, start, price, saw price, pay"),
+        (2, False, "start, price, saw price, pay, start, saw price"),
+    ],
+)
+async def test_crash_comes_at_the_chosen_call(call: int, lose_result: bool, expected: str) -> None:
+    log: list[str] = []
+    run = await interrupt_at_call(coordinator_for(shop(log)), TASK, call, lose_result=lose_result)
+    assert ", ".join(log) == expected
+    assert (run.result.output, run.calls) == (["price", "pay"], ("price", "pay"))
+
+
+async def test_lost_effect_result_waits_for_a_human() -> None:
+    log: list[str] = []
+    run = await interrupt_at_call(coordinator_for(shop(log)), TASK, 2, lose_result=True)
+    assert "Has it happened?" in run.result.waiting_for[0]
+    assert log.count("pay") == 1
+
+
+async def test_crash_builds_a_new_coordinator_and_store() -> None:
+    stores, make = [], coordinator_for(shop([]))
+    await interrupt_at_call(lambda store: stores.append(store) or make(store), TASK, 1)
+    assert len(set(map(id, stores))) == 2
+
+
+@pytest.mark.parametrize("call", [0, 3])
+async def test_call_number_out_of_range(call: int) -> None:
+    with pytest.raises(ValueError, match=f"call must be at .*got {call}"):
+        await interrupt_at_call(coordinator_for(shop([])), TASK, call)
+
+
+async def test_coordinator_must_use_the_given_store() -> None:
+    with pytest.raises(InvalidConfig, match="store=store"):
+        await check_replay(lambda store: coordinator_for(shop([]))("memory"), TASK)
+
+
+async def test_encryption_is_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="encryption_key"):
+        await check_replay(coordinator_for(shop([]), encryption_key=bytes(range(32))), TASK)
+
+
+async def test_check_covers_sync_steps_questions_and_child_runs() -> None:
+    paid: list[int] = []
+
+    def pay(ctx: StepContext) -> str:
+        ctx.once("pay", paid.append, int(ctx.ask("How much?")))
+        return "paid"
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(Pipeline([Step("pay", pay)], "child"), Task("Pay"))
+
+    run = await check_replay(coordinator_for(shop([]), parent), TASK, answer=lambda question: "7", side_effects=paid)
+    assert run.calls[:4] == ("price", "pay", "How much?", "pay")
+    assert (len(run.calls), run.result.output, paid) == (5, "paid", [7])
+
+
+async def test_check_does_not_crash_while_an_effect_is_running() -> None:
+    paid: list[str] = []
+
+    async def order(ctx: StepContext) -> str:
+        async def pay() -> str:
+            paid.append(await ctx.call(str, "lamp", name="describe"))
+            return "receipt"
+
+        return await ctx.once("pay", pay)
+
+    assert (await check_replay(coordinator_for(order), TASK, side_effects=paid)).calls == ("describe", "pay")
+
+
+async def test_check_finds_an_effect_outside_the_journal() -> None:
+    log: list[str] = []
+    with pytest.raises(AssertionError, match=r"at call 1 \(price\):\n  extra side effects: 'start'$"):
+        await check_replay(coordinator_for(shop(log)), TASK, side_effects=log)
+
+
+async def test_check_finds_an_argument_that_changes_on_replay() -> None:
+    counter = itertools.count()
+
+    async def look_up(ctx: StepContext) -> str:
+        await ctx.call(asyncio.sleep, 0, next(counter), name="search")
+        return "done"
+
+    with pytest.raises(AssertionError, match="extra calls: 'search'"):
+        await check_replay(coordinator_for(look_up, limits=Limits(replay_idle_s=0.05)), TASK)
+
+
+async def test_check_finds_state_that_a_call_changes() -> None:
+    async def fill(ctx: StepContext) -> str:
+        cart: list[str] = []
+        await ctx.call(cart.append, "lamp", name="add")
+        return f"cart: {cart}"
+
+    with pytest.raises(AssertionError, match=r"output: expected .*lamp.*, got 'cart: \[\]'"):
+        await check_replay(coordinator_for(fill), TASK)
+
+
+async def test_check_needs_a_successful_run_with_calls() -> None:
+    async def ask(ctx: StepContext) -> str:
+        return await ctx.ask("Which lamp?")
+
+    with pytest.raises(AssertionError, match="must succeed, got waiting"):
+        await check_replay(coordinator_for(ask), TASK)
+    with pytest.raises(AssertionError, match="at least one call"):
+        await check_replay(coordinator_for(lambda ctx: "A lamp."), TASK)
