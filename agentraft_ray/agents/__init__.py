@@ -53,7 +53,7 @@ MADE_FOR = {
     "crewai": MadeFor("crewai_agent", "crewai", "1.15", "1.16"),
     "langgraph": MadeFor("langgraph_agent", "langgraph", "1.2", "2"),
     "llama_index": MadeFor("llama_index_agent", "llama-index-core", "0.14", "0.15"),
-    "mcp_tool": MadeFor("mcp_tools", "mcp", "2.0", "3"),
+    "mcp_tool": MadeFor("mcp_tools", "mcp", "2.1", "3"),
     "openai_agents": MadeFor("openai_agent", "openai-agents", "0.28", "0.29"),
     "pydantic_ai": MadeFor("pydantic_ai_agent", "pydantic-ai-slim", "2.75", "3"),
     "smolagents": MadeFor("smolagents_agent", "smolagents", "1.26", "1.27"),

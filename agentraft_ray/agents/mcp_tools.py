@@ -2,30 +2,40 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from collections.abc import Callable
 from typing import Any
 
 from mcp import Client
 
 from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["McpToolFailed", "call_tool", "mcp_tool"]
 
 _TIMEOUT_S = 60.0
+_FIELDS = {"text", "data", "blob", "mime_type", "uri", "name", "title", "description", "size"}
 
 
 class McpToolFailed(Exception):
-    """The tool has answered that it failed, and why."""
+    """An error that an MCP tool reported."""
 
 
 def mcp_tool(
     server: Any, tool: str, arguments: Callable[[StepContext], dict[str, Any]] = lambda ctx: ctx.task.inputs, timeout_s: float = _TIMEOUT_S
 ) -> StepFunction:
-    """A step that calls a tool of an MCP server: ``Step("find", mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
+    """Create a step that calls a tool of an MCP server: ``Step("find", mcp_tool("http://127.0.0.1:8000/mcp", "search"))``.
 
-    `server` = an URL, or the ``StdioServerParameters`` of a program, which gets those environment variables that they name. `arguments`
-    makes those of the tool; without it they are the inputs of the task. For the output see `call_tool`.
+    Args:
+        server: A URL, or the ``StdioServerParameters`` of a program. The program receives only the environment variables named there.
+        tool: The name of the tool.
+        arguments: Builds the tool's arguments from the step context. Defaults to the inputs of the task.
+        timeout_s: How long to wait for the server's response, in seconds.
+
+    Returns:
+        A step function. Its output is described in `call_tool`.
     """
 
     async def run(ctx: StepContext) -> Any:
@@ -35,9 +45,22 @@ def mcp_tool(
 
 
 async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s: float = _TIMEOUT_S) -> Any:
-    """What a tool returns: its structured content, else its text. In a step: ``await ctx.call(call_tool, url, "search", {"for": "x"})``.
+    """Call a tool of an MCP server. In a step: ``await ctx.call(call_tool, url, "search", {"for": "x"})``.
 
-    Raises McpToolFailed where the tool says that it failed, and what the connection raises.
+    Args:
+        server: A URL, or the ``StdioServerParameters`` of a program.
+        tool: The name of the tool.
+        arguments: The tool's arguments.
+        timeout_s: How long to wait for the server's response, in seconds.
+
+    Returns:
+        The text, if the result has only text. The structured content, if the result's text only repeats it. Otherwise
+        ``{"content": [...], "structured_content": ...}``, with one dict per content block. A block has its MCP ``type`` and those of
+        ``text``, ``data`` (bytes), ``mime_type``, ``uri``, ``name``, ``title``, ``description`` and ``size`` that the server sent.
+
+    Raises:
+        McpToolFailed: The tool reported an error.
+        NonRetryableError: The result has an unknown type of content.
     """
     try:
         async with Client(server, read_timeout_seconds=timeout_s) as client:  # each call has its own: one is bound to its task
@@ -47,7 +70,35 @@ async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         raise error from None
-    text = "\n".join(part.text for part in result.content if part.type == "text")
+    blocks, structured = [_block(tool, part) for part in result.content], result.structured_content
+    texts = [block["text"] for block in blocks if "text" in block]
     if result.is_error:
-        raise McpToolFailed(f"{tool}: {text}")
-    return text if result.structured_content is None else result.structured_content
+        raise McpToolFailed(f"{tool}: " + ("\n".join(texts) or f"{structured or 'the tool failed without a message'}"))
+    if all(block["type"] == "text" for block in blocks):
+        if structured is None:
+            return "\n".join(texts)
+        if _repeats(texts, structured):
+            return structured
+    return {"content": blocks, "structured_content": structured}
+
+
+def _block(tool: str, part: Any) -> dict[str, Any]:
+    if part.type not in {"text", "image", "audio", "resource", "resource_link"}:
+        raise NonRetryableError(f"The MCP tool {tool!r} must return text, images, audio, resources or links, got {part.type!r} content.")
+    fields = (part.resource if part.type == "resource" else part).model_dump(mode="json", include=_FIELDS, exclude_none=True)
+    encoded = fields.pop("blob", fields.get("data"))
+    return {"type": part.type, **fields, **({} if encoded is None else {"data": base64.b64decode(encoded)})}
+
+
+def _repeats(texts: list[str], structured: Any) -> bool:
+    """Return True if the texts only serialize the structured content, as the protocol recommends for older clients."""
+    result = structured["result"] if isinstance(structured, dict) and list(structured) == ["result"] else structured
+    candidates = [[structured], [result], result if isinstance(result, list) else []]  # the Python SDK sends one text per list item
+    return not texts or any(len(values) == len(texts) and all(map(_serializes, texts, values)) for values in candidates)
+
+
+def _serializes(text: str, value: Any) -> bool:
+    try:
+        return bool(text == value or json.loads(text) == value)
+    except ValueError:
+        return False

@@ -17,6 +17,7 @@ from fastapi import FastAPI, Request
 from agentraft_ray import __version__
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.ledger import RunSummary
+from agentraft_ray.ledger.views import OutputView
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.serve.auth import Principal, Scope
@@ -31,6 +32,7 @@ _LOOK = "look_at_run"
 _WAIT_S = 45.0  # clients time out after a minute
 _OUTPUT_CHARS = 65_536
 _RUN_ID = {"type": "string", "pattern": "^[A-Za-z0-9._-]{1,128}$"}
+_START = {"type": "integer", "minimum": 0, "description": "for a large output: the character at which the returned part starts"}
 _TASK = {
     "type": "object",
     "properties": {
@@ -94,7 +96,7 @@ class McpEndpoint:
             plans = self._plans(who).items()
             tools += [types.Tool(name=name, description=_described(plan), input_schema=_TASK) for name, (_, plan) in plans]
         if "read" in who.scopes:
-            schema = {"type": "object", "properties": {"run_id": _RUN_ID}, "required": ["run_id"]}
+            schema = {"type": "object", "properties": {"run_id": _RUN_ID, "start": _START}, "required": ["run_id"]}
             tools.append(types.Tool(name=_LOOK, description="The state of a run, and its output when it has ended.", input_schema=schema))
         return types.ListToolsResult(tools=tools)
 
@@ -115,6 +117,9 @@ class McpEndpoint:
         run_id, goal, inputs = given.get("run_id") or uuid.uuid4().hex, given.get("goal", ""), given.get("inputs", {})
         if not (isinstance(run_id, str) and isinstance(goal, str) and isinstance(inputs, dict)):
             raise Refusal(422, "invalid", "goal and run_id are texts, inputs is an object")
+        start = given.get("start", 0) if tool == _LOOK else 0
+        if type(start) is not int or start < 0:
+            raise Refusal(422, "invalid", f"start must be a non-negative integer, got {start!r:.50}.")
         if tool == _LOOK:
             _check(who, "read")
         else:
@@ -122,7 +127,7 @@ class McpEndpoint:
             if tool not in (plans := self._plans(who)):
                 raise Refusal(404, "not-found", f"there is no tool {tool!r:.200} for you; there are: {', '.join(plans) or 'none'}")
             await self._services.host.start(plans[tool][0], Task(goal, inputs, run_id), run_id)
-        return await self._reply(await self._settled(run_id))
+        return await self._reply(await self._settled(run_id), start)
 
     async def _settled(self, run_id: str) -> RunSummary:
         """The run when it has ended or waits for something, or its state when the client's time is over."""
@@ -136,14 +141,17 @@ class McpEndpoint:
             pass
         return await ledger.summary(run_id)
 
-    async def _reply(self, run: RunSummary) -> tuple[str, dict[str, Any]]:
+    async def _reply(self, run: RunSummary, start: int) -> tuple[str, dict[str, Any]]:
         found: dict[str, Any] = {"run_id": run.run_id, "status": run.status}
         match run.status:
             case "succeeded":
                 ledger = self._services.ledger
                 last = (await ledger.view(run.run_id, steps_from=run.steps - 1, steps_count=1)).steps_shown[0].name
-                output = await ledger.output(run.run_id, last, count=_OUTPUT_CHARS)
-                value = output.value if output.is_shown else output.text
+                output = await ledger.output(run.run_id, last, start=start, count=_OUTPUT_CHARS)
+                if not output.is_shown:
+                    part = {"output_part": output.text, "start": start, "next_start": output.next, "is_text": output.is_text}
+                    return f"{_part_notice(run.run_id, output, start)}\n\n{output.text}", found | part
+                value = output.value
                 return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), found | {"output": value}
             case "running" | "waiting":
                 waits = f"waits for {', '.join(run.waiting_for)}" if run.waiting_for else "is running"
@@ -155,6 +163,12 @@ class McpEndpoint:
         """The pipelines that he may start: name of the tool -> (name here, plan)."""
         plans = sorted(self._services.host.plans().items())
         return {re.sub(r"[^A-Za-z0-9_-]", "_", name): (name, plan) for name, plan in plans if who.may_use(plan.name)}
+
+
+def _part_notice(run_id: str, output: OutputView, start: int) -> str:
+    notation = "" if output.is_text else ", in Python notation"
+    rest = "This is the last part." if output.next is None else f"Call {_LOOK} with run_id={run_id!r} and start={output.next} for the next."
+    return f"[The output ({output.size_bytes:,} bytes) is returned in parts{notation}. This part starts at character {start}. {rest}]"
 
 
 def _who(ctx: Any) -> Principal:

@@ -1,5 +1,6 @@
-"""An MCP server with two tools; also a program, which imports nothing of ours."""
+"""An MCP server with a few tools; also a program, which imports nothing of ours."""
 
+from mcp import types
 from mcp.server.mcpserver import MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
 
@@ -16,6 +17,33 @@ def add(a: int, b: int) -> dict[str, int]:
 def fail() -> str:
     """Fail."""
     raise ToolError("the desk is closed")
+
+
+@server.tool()
+def names() -> list[str]:
+    """List names."""
+    return ["Ada", "1"]
+
+
+@server.tool()
+def search() -> types.CallToolResult:
+    """Return text that is not in the structured content."""
+    return types.CallToolResult(content=[types.TextContent(text="The contract.")], structured_content={"hits": 1})
+
+
+@server.tool()
+def download() -> types.CallToolResult:
+    """Return every type of content."""
+    return types.CallToolResult(
+        content=[
+            types.TextContent(text="Done."),
+            types.ImageContent(data="AAE=", mime_type="image/png"),
+            types.AudioContent(data="AAI=", mime_type="audio/wav"),
+            types.EmbeddedResource(resource=types.TextResourceContents(uri="files://a", text="Three months.")),
+            types.EmbeddedResource(resource=types.BlobResourceContents(uri="files://b", blob="AAM=", mime_type="application/pdf")),
+            types.ResourceLink(uri="files://c", name="c"),
+        ]
+    )
 
 
 if __name__ == "__main__":

@@ -31,6 +31,26 @@ async def test_the_structured_content_of_a_tool_is_the_output_of_its_step() -> N
     assert (await run(desk_tool("add"), a=1, b=2)).output == {"sum": 3}
 
 
+async def test_text_that_repeats_the_structured_content_is_dropped() -> None:
+    assert (await run(desk_tool("names"))).output == {"result": ["Ada", "1"]}
+
+
+async def test_text_that_adds_to_the_structured_content_is_kept() -> None:
+    expected = {"content": [{"type": "text", "text": "The contract."}], "structured_content": {"hits": 1}}
+    assert (await run(desk_tool("search"))).output == expected
+
+
+async def test_every_type_of_content_is_kept() -> None:
+    assert (await run(desk_tool("download"))).output["content"] == [
+        {"type": "text", "text": "Done."},
+        {"type": "image", "data": b"\0\1", "mime_type": "image/png"},
+        {"type": "audio", "data": b"\0\2", "mime_type": "audio/wav"},
+        {"type": "resource", "uri": "files://a", "text": "Three months."},
+        {"type": "resource", "uri": "files://b", "data": b"\0\3", "mime_type": "application/pdf"},
+        {"type": "resource_link", "uri": "files://c", "name": "c"},
+    ]
+
+
 async def test_a_tool_that_says_that_it_failed_commits_nothing() -> None:
     result = await run(desk_tool("fail"))
     assert result.output is None

@@ -70,6 +70,7 @@ class Parcel:
 
 parcels = Pipeline([Step("send", lambda ctx: f"sent: {ctx.ask('Where to?', schema=Parcel)}")], name="parcels")
 quick = Pipeline([Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(3)], name="quick")
+echo = Pipeline([Step("echo", lambda ctx: ctx.task.inputs["text"])], name="echo")
 slow = Pipeline([Step("before", lambda ctx: 1), Step("wait", wait), Step("after", lambda ctx: 2)], name="slow")
 alone = Pipeline([Step("alone", lambda ctx: 1, isolate="process")], name="alone")
 shaky = Pipeline([Step("say", lambda ctx: "something"), Step("more", lambda ctx: "more")], name="shaky")

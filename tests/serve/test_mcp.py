@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, served
+from tests.serve.served import BOSS, HERE, READER, SENDER, TOKENS, Served, served
 
 pytestmark = pytest.mark.skipif(find_spec("mcp") is None, reason="mcp is an extra")  # slow to import: only where these tests run
 
@@ -56,3 +56,15 @@ async def test_a_token_sees_and_starts_only_what_it_may() -> None:
         async with agent(server, SENDER) as client:
             assert "look_at_run" not in {tool.name for tool in (await client.list_tools()).tools}
         assert (await server.client.post("/v1/mcp", json={}, headers={"Authorization": "Bearer wrong"})).status_code == 401
+
+
+async def test_large_output_is_returned_in_marked_parts() -> None:
+    text = "".join(f"line {number}\n" for number in range(30_000))
+    async with served(tokens=TOKENS, pipelines={"echo": f"{HERE}:echo"}) as server, agent(server, BOSS) as client:
+        results = [await client.call_tool("echo", {"goal": "echo", "inputs": {"text": text}, "run_id": "large"})]
+        while (start := results[-1].structured_content["next_start"]) is not None:
+            assert f"start={start} for the next" in results[-1].content[0].text
+            results.append(await client.call_tool("look_at_run", {"run_id": "large", "start": start}))
+        assert (await client.call_tool("look_at_run", {"run_id": "large", "start": -1})).is_error
+    assert "output" not in results[0].structured_content
+    assert "".join(result.structured_content["output_part"] for result in results) == text
