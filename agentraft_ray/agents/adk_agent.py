@@ -1,123 +1,149 @@
-"""Google ADK: an agent as a step. Every answer of a model and every use of a tool is recorded, with what the tool does to the session."""
+"""Google ADK: an agent as a whole-agent step. The adapter is an ADK plugin.
+
+One private member is read, if it exists: `LiteLlm._additional_args`, for the URL of a gateway.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import copy
-from collections.abc import AsyncIterator
 from typing import Any
 
-from google.adk.agents import BaseAgent, LlmAgent, RunConfig
-from google.adk.events.event_actions import EventActions
-from google.adk.flows.llm_flows.functions import REQUEST_CONFIRMATION_FUNCTION_CALL_NAME
-from google.adk.models import BaseLlm, LlmResponse
+from google.adk.agents import BaseAgent, RunConfig
+from google.adk.agents.invocation_context import LlmCallsLimitExceededError
+from google.adk.apps import App
+from google.adk.plugins import BasePlugin
 from google.adk.runners import InMemoryRunner
-from google.adk.tools import BaseTool, FunctionTool
+from google.adk.tools import AgentTool
 from google.genai import types
-from pydantic_core import to_jsonable_python
+from pydantic import BaseModel
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, prompt_of, recorded, step_function
+from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["AgentFailed", "adk"]
 
 _USER = "agentraft"
 _CONFIG = RunConfig(max_llm_calls=50)
+_PROVIDERS = {"AnthropicLlm": "anthropic", "Claude": "google", "Gemini": "google", "LiteLlm": ""}
 
 
 class AgentFailed(Exception):
-    """A model has answered with an error."""
+    """An error that a model reported in its response."""
 
 
-def adk(agent: BaseAgent, prompt: Prompt = prompt_of, config: RunConfig = _CONFIG) -> StepFunction:
-    """A step that runs `agent`: ``Step("research", adk(agent))``. Its output is the text of the last answer.
+def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CONFIG) -> StepFunction:
+    """Create a whole-agent step from a Google ADK agent: ``Step("research", adk(agent))``.
 
-    `prompt` makes the user's message of the step's context. `config` is ADK's; without it an attempt may ask models 50 times. A tool that
-    requires confirmation waits for a person. Tools of toolsets are used, and not recorded.
+    Model and tool calls are not recorded: after an interruption the whole agent runs again in a new session. Tools can protect their
+    effects with ``current_step().once``. ``current_step().ask``, tool confirmations, credential requests and long-running tools fail the
+    step with `NonRetryableError`.
+
+    The model calls of the agent, its sub-agents and its `AgentTool`s are charged, but not those that a tool makes itself. The attempt
+    fails if any of these agents reaches the limit on model calls or receives a response that was cut off.
+
+    Args:
+        agent: The root agent.
+        prompt: Builds the user's message from the step context: a string, or a list of strings, `File`s and ADK parts.
+        config: ADK's run configuration. The default allows 50 model calls per attempt.
+
+    Returns:
+        A step function. Its output is the last response: an instance of the agent's `output_schema` model, or else the text.
     """
-    copied = agent.clone()
-    _record(copied)
+    schema = getattr(agent, "output_schema", None)
+    model = schema if isinstance(schema, type) and issubclass(schema, BaseModel) else None
 
-    async def run(ctx: StepContext) -> str:
-        runner = InMemoryRunner(copied, app_name=_USER)
-        session = await runner.session_service.create_session(app_name=_USER, user_id=_USER, session_id=ctx.attempt_key)
-        message = types.UserContent([text for text in (prompt(ctx), correction(ctx)) if text is not None])
-        while True:
-            text, asked = "", []
-            async for event in runner.run_async(user_id=_USER, session_id=session.id, new_message=message, run_config=config):
-                if event.error_code:
-                    raise AgentFailed(f"{event.error_code}: {event.error_message}")
-                asked += [call for call in event.get_function_calls() if call.name == REQUEST_CONFIRMATION_FUNCTION_CALL_NAME]
-                if event.is_final_response() and event.content is not None:
-                    text = "".join(part.text for part in event.content.parts or () if part.text and not part.thought) or text
-            if not asked:
-                return text
-            answers = await asyncio.gather(*(_confirmed(ctx, call) for call in asked))
-            message = types.Content(role="user", parts=[types.Part(function_response=one) for one in answers])
+    async def run(ctx: StepContext) -> Any:
+        request = prompt(ctx)
+        parts = [*(request if isinstance(request, list) else [request]), correction(ctx)]
+        message = types.UserContent([_part(part) for part in parts if part is not None])
+        with attempt_of(ctx) as attempt:
+            app = App(name=_USER, root_agent=agent, plugins=[plugin := _StepPlugin(attempt)])
+            try:
+                text = await _last_response(InMemoryRunner(app=app), message, config)
+            finally:
+                plugin.finish_calls()
+        return text if model is None else model.model_validate_json(text)
 
-    returns = agent.output_schema if isinstance(agent, LlmAgent) and isinstance(agent.output_schema, type) else str
-    return step_function(run, f"the agent {agent.name!r}", returns)
+    return step_function(run, f"the agent {agent.name!r}", model or str)
 
 
-async def _confirmed(ctx: StepContext, call: types.FunctionCall) -> types.FunctionResponse:
-    asked = (call.args or {})["originalFunctionCall"]
-    response = {"confirmed": await may_call(ctx, asked["name"], asked.get("args", {}))}
-    return types.FunctionResponse(id=call.id, name=call.name, response=response)
+def _part(part: Any) -> Any:
+    return types.Part.from_bytes(data=part.data, mime_type=part.media_type) if isinstance(part, File) else part
 
 
-def _record(agent: BaseAgent) -> None:
-    """Make a copied agent, and those below it, use models and tools through the step."""
-    if isinstance(agent, LlmAgent):
-        if agent.model:
-            agent.model = _recorded_model(agent.canonical_model)
-        tools = [FunctionTool(one) if callable(one) and not isinstance(one, BaseTool) else one for one in agent.tools]
-        agent.tools = [_recorded_tool(one) if isinstance(one, BaseTool) else one for one in tools]
-    for one in agent.sub_agents:
-        _record(one)
+async def _last_response(runner: InMemoryRunner, message: types.Content, config: RunConfig) -> str:
+    session = await runner.session_service.create_session(app_name=_USER, user_id=_USER)
+    text, error = "", ""
+    async for event in runner.run_async(user_id=_USER, session_id=session.id, new_message=message, run_config=config):
+        if event.error_code:  # keep reading: if an exception caused the event, the runner raises it next
+            error = f"{event.error_code}: {event.error_message}"
+        elif event.is_final_response() and event.content is not None:
+            text = "".join(part.text for part in event.content.parts or () if part.text and not part.thought) or text
+    if error:
+        raise AgentFailed(error)
+    return text
 
 
-def _recorded_model(model: BaseLlm) -> BaseLlm:
-    made = model.model_copy()
+class _StepPlugin(BasePlugin):  # type: ignore[misc]
+    """Charges model calls, and stops the agents when the attempt has failed."""
 
-    async def generate(request: Any, *_: Any, **__: Any) -> AsyncIterator[LlmResponse]:
-        async def ask() -> list[Any]:
-            answers = [answer async for answer in model.generate_content_async(request, False)]
-            for used in (answer.usage_metadata for answer in answers if answer.usage_metadata is not None):
-                tokens_out = (used.candidates_token_count or 0) + (used.thoughts_token_count or 0)
-                book("google", model.model, used.prompt_token_count or 0, tokens_out, used.cached_content_token_count or 0)
-            return [answer.model_dump(mode="json", exclude_none=True) for answer in answers]
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(name="agentraft")
+        self._attempt = attempt
+        self._requests: dict[tuple[str, ...], ModelCall] = {}  # without a response yet, and so without a cost
+        self._calls: dict[tuple[str, ...], ModelCall] = {}  # with a response that may be incomplete
 
-        contents = [_without_ids(content.model_dump(mode="json", exclude_none=True)) for content in request.contents]
-        known_by = [contents, str(request.config.system_instruction or ""), sorted(request.tools_dict)]
-        for answer in await recorded(model.model, known_by, ask):
-            yield LlmResponse.model_validate(answer)
+    def finish_calls(self) -> None:
+        """Charge the calls whose last response never came."""
+        while self._calls:
+            self._calls.popitem()[1].finish(self._attempt)
 
-    object.__setattr__(made, "generate_content_async", generate)
-    return made
+    async def before_model_callback(self, *, callback_context: Any, llm_request: Any) -> None:
+        self._finish(callback_context)
+        model = callback_context.get_invocation_context().agent.canonical_model
+        provider = next((_PROVIDERS[kind.__name__] for kind in type(model).__mro__ if kind.__name__ in _PROVIDERS), "")
+        tier = llm_request.service_tier or getattr(llm_request.config, "service_tier", None)
+        call = ModelCall(provider, llm_request.model or model.model, _base_url(model), getattr(tier, "value", tier))
+        self._requests[_key(callback_context)] = call
+
+    async def after_model_callback(self, *, callback_context: Any, llm_response: Any) -> None:
+        key = _key(callback_context)
+        if key in self._requests:
+            self._calls[key] = self._requests.pop(key)
+        call = self._calls.get(key)
+        if call is not None:
+            call.observe(llm_response)
+            if not llm_response.partial and call.has_usage and call.stop_reason:
+                self._finish(callback_context)
+
+    async def before_tool_callback(self, *, tool: Any, tool_args: Any, tool_context: Any) -> None:
+        if isinstance(tool, AgentTool) and not tool.include_plugins:
+            message = f"The AgentTool {tool.name!r} must have include_plugins=True, got False. Its model calls could not be charged."
+            self._attempt.fail(NonRetryableError(message))
+        self._attempt.check()
+
+    async def on_event_callback(self, *, invocation_context: Any, event: Any) -> None:
+        if event.long_running_tool_ids or event.actions.requested_tool_confirmations:
+            raise self._attempt.fail(human_input_error("A tool that needs confirmation or credentials, or that is long-running,"))
+
+    async def on_agent_error_callback(self, *, agent: BaseAgent, callback_context: Any, error: Exception) -> None:
+        if isinstance(error, LlmCallsLimitExceededError):
+            self._attempt.fail(AgentUnfinished(f"The agent {agent.name!r} reached its limit on model calls (max_llm_calls)."))
+
+    def _finish(self, callback_context: Any) -> None:
+        call = self._calls.pop(_key(callback_context), None)
+        if call is not None:
+            call.finish(self._attempt)
+        self._attempt.check()
 
 
-def _without_ids(content: dict[str, Any]) -> dict[str, Any]:
-    """ADK gives calls new ids each time where the model gives them none."""
-    for part in content.get("parts", ()):
-        for kind in ("function_call", "function_response"):
-            part.get(kind, {}).pop("id", None)
-    return content
+def _key(callback_context: Any) -> tuple[str, ...]:
+    """Return the identity of a running agent, which makes one model call at a time."""
+    return callback_context.invocation_id, callback_context.branch or "", callback_context.agent_name
 
 
-def _recorded_tool(tool: BaseTool) -> BaseTool:
-    made = copy.copy(tool)
-
-    async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
-        async def use() -> list[Any]:
-            result = await tool.run_async(args=args, tool_context=tool_context)
-            return [to_jsonable_python(result), tool_context.actions.model_dump(mode="json", exclude_defaults=True)]
-
-        result, did = await recorded(tool.name, args, use)
-        actions = EventActions.model_validate(did)
-        tool_context.state.update(actions.state_delta)
-        for name in actions.model_fields_set - {"state_delta"}:
-            setattr(tool_context.actions, name, getattr(actions, name))
-        return result
-
-    vars(made)["run_async"] = run_async
-    return made
+def _base_url(model: Any) -> str | None:
+    arguments = getattr(model, "_additional_args", None) or {}
+    return getattr(model, "base_url", None) or arguments.get("api_base") or arguments.get("base_url")

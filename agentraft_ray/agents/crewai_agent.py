@@ -1,137 +1,115 @@
-"""CrewAI: a crew as a step, copied for each attempt. Every answer of a model and every use of a tool is recorded."""
+"""CrewAI: a crew as a whole-agent step.
+
+The adapter uses CrewAI's event bus and hooks. Both are global, so the handlers do nothing unless a step of this adapter is running.
+One private member is read, if it exists: an LLM's `_client`, for a base URL that came from the environment.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import inspect
 from collections.abc import Mapping
+from contextvars import ContextVar
+from functools import cache
 from typing import Any
 
 from crewai import Crew
-from crewai.core.providers.human_input import SyncHumanInputProvider, reset_provider, set_provider
-from crewai.llms.base_llm import BaseLLM
-from crewai.tools import BaseTool
+from crewai.events import LLMCallCompletedEvent, crewai_event_bus
+from crewai.hooks import HookAborted, register_before_llm_call_hook, register_before_tool_call_hook
 from crewai.types.usage_metrics import UsageMetrics
 from crewai.utilities.i18n import I18N_DEFAULT
-from pydantic import BaseModel
-from pydantic_core import to_jsonable_python
 
-from agentraft_ray.agents.adapter import (
-    AgentUnfinished,
-    Prompt,
-    book,
-    correction,
-    current_step,
-    prompt_of,
-    recorded_here,
-    step_function,
-    tool_recorded_here,
-)
+from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.prompts import Prompt, prompt_of
+from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["crewai"]
 
-_SHOWN_CHARS = 1_900
-_LAST_WORD = I18N_DEFAULT.errors("force_final_answer")
+_FORCED_ANSWER = I18N_DEFAULT.errors("force_final_answer")  # the message that CrewAI sends at an agent's iteration limit
+_FLUSH_TIMEOUT_S = 60.0
+_attempt: ContextVar[Attempt | None] = ContextVar("agentraft_crewai_attempt", default=None)
 
 
 def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> StepFunction:
-    """A step that runs `crew`: ``Step("research", crewai(crew))``. Its output is that of the last task: its pydantic model, else the text.
+    """Create a whole-agent step from a crew: ``Step("research", crewai(crew))``.
 
-    `message` = the placeholder in the descriptions of tasks that gets what `prompt` makes of the step's context: ``"{task}"``. `prompt` can
-    also return all inputs of the crew by name. The answer of a task with `human_input` waits for what a person says to it.
+    Model and tool calls are not recorded: after an interruption a new copy of the crew runs from the start. Tools can protect their
+    effects with ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
+
+    Every call of a CrewAI `LLM` is charged, including those of managers, planners and guardrails. The attempt fails if an agent reaches
+    its iteration limit or receives a response that was cut off.
+
+    Args:
+        crew: The crew. It is copied for each attempt.
+        message: The placeholder in the tasks' descriptions that receives the prompt, by default ``{task}``.
+        prompt: Builds the prompt from the step context. It can also return all inputs of the crew by name.
+
+    Returns:
+        A step function. Its output is that of the last task: an instance of its `output_pydantic` model, or else the text.
+
+    Raises:
+        NonRetryableError: A task has ``human_input=True``.
     """
-    recorded_crew = crew.copy()
-    _record(recorded_crew)
+    if any(task.human_input for task in crew.tasks):
+        raise human_input_error("A CrewAI task with human_input=True")
+    _install_handlers()
 
     def run(ctx: StepContext) -> Any:
-        return asyncio.run(kick_off(ctx))  # a crew blocks a thread of its event loop for each call, and a loop has few
-
-    async def kick_off(ctx: StepContext) -> Any:
-        request, more = prompt(ctx), correction(ctx)
+        request, hint = prompt(ctx), correction(ctx)
         inputs = dict(request) if isinstance(request, Mapping) else {message: request}
-        runs = recorded_crew.copy()  # one crew in two runs mixes them up
-        if more is not None:
-            inputs["correction"] = more
-            for task in runs.tasks:
-                task.description += "\n\n{correction}"
-        token = set_provider(_People())
-        try:
-            result = await runs.akickoff(inputs)
-        finally:
-            reset_provider(token)
+        copied = crew.copy()
+        copied.stream = False  # `kickoff` would return a stream instead of the result
+        if hint is not None:
+            inputs["agentraft_hint"] = hint
+            for task in copied.tasks:
+                task.description += "\n\n{agentraft_hint}"
+        with attempt_of(ctx) as attempt:
+            token = _attempt.set(attempt)
+            try:
+                result = copied.kickoff(inputs)
+            finally:
+                _attempt.reset(token)
+                _wait_for_handlers(attempt)
         return result.raw if result.pydantic is None else result.pydantic
 
     return step_function(run, f"the crew {crew.name!r}", crew.tasks[-1].output_pydantic or str)
 
 
-class _People(SyncHumanInputProvider):  # type: ignore[misc]
-    """Asks through the step, where CrewAI would read from a terminal."""
-
-    async def handle_feedback_async(self, formatted_answer: Any, context: Any) -> Any:
-        answer = formatted_answer
-        while context.ask_for_human_input:
-            shown = self._get_output_string(answer)[:_SHOWN_CHARS]
-            said = await current_step().ask(f"Answer yes if this is good, or else what to change: {shown}")
-            if said.strip().lower() == "yes":
-                context.ask_for_human_input = False
-            else:
-                context.messages.append(context._format_feedback_message(said))
-                answer = await context._ainvoke_loop()
-        return answer
+def _wait_for_handlers(attempt: Attempt) -> None:
+    """Wait until the calls so far have been charged. The event bus runs handlers in other threads."""
+    if not crewai_event_bus.flush(_FLUSH_TIMEOUT_S):
+        attempt.fail(TimeoutError(f"CrewAI's event handlers did not finish within {_FLUSH_TIMEOUT_S:g} s, so costs may be missing."))
 
 
-def _record(owner: Any) -> None:
-    """Make a crew, its agents and its tasks use models and tools through the step. CrewAI retries nothing."""
-    has = vars(owner)
-    for name, value in has.items():
-        if isinstance(value, BaseLLM):
-            has[name] = _recorded_model(value)
-        elif name == "tools":
-            has[name] = [_recorded_tool(one) for one in value or ()]
-        elif name == "max_retry_limit":
-            has[name] = 0
-    for one in (*has.get("agents", ()), *has.get("tasks", ()), has.get("manager_agent")):
-        if one is not None:
-            _record(one)
+def _charge(llm: Any, event: LLMCallCompletedEvent) -> None:
+    attempt = _attempt.get()
+    if attempt is None:
+        return
+    tier = (getattr(llm, "additional_params", None) or {}).get("service_tier")  # CrewAI drops the tier of the response
+    call = ModelCall("" if llm.is_litellm else llm.provider, llm.model, _base_url(llm), tier)
+    used = UsageMetrics.from_provider_dict(event.usage)
+    if used is not None:
+        call.count(used.prompt_tokens, used.completion_tokens, used.cached_prompt_tokens, used.cache_creation_tokens)
+    call.stop_reason = event.finish_reason
+    call.finish(attempt)
+    if isinstance(event.messages, list) and any(one.get("content") == _FORCED_ANSWER for one in event.messages):
+        attempt.fail(AgentUnfinished(f"The agent {event.agent_role or 'of the crew'!r} reached its iteration limit (max_iter)."))
 
 
-def _recorded_model(model: BaseLLM) -> BaseLLM:
-    made = model.model_copy(update={"max_retries": 0} if hasattr(model, "max_retries") else None)
-    if getattr(made, "_client", None) is not None:
-        made._client = None  # which it makes anew, with these settings
-
-    def call(messages: Any, tools: Any = None, *more: Any, response_model: type[BaseModel] | None = None, **named: Any) -> Any:
-        if _LAST_WORD in str(messages[-1]):
-            raise AgentUnfinished("the agent has used up its iterations")
-
-        def ask() -> Any:
-            return to_jsonable_python(type(made).call(made, messages, tools, *more, response_model=response_model, **named))
-
-        answer = recorded_here(made.model, [to_jsonable_python(messages, fallback=str), to_jsonable_python(tools, fallback=str)], ask)
-        if response_model is not None and isinstance(answer, dict):
-            return response_model.model_validate(answer)
-        return answer
-
-    def track(usage: dict[str, Any]) -> None:
-        used = UsageMetrics.from_provider_dict(usage)
-        if used is not None:
-            book(made.provider, made.model, used.prompt_tokens, used.completion_tokens, used.cached_prompt_tokens, made.base_url)
-
-    vars(made).update(call=call, _track_token_usage_internal=track)
-    return made
+def _base_url(llm: Any) -> object:
+    client = getattr(llm, "_client", None)
+    return llm.base_url or getattr(llm, "api_base", None) or getattr(client, "base_url", None)
 
 
-def _recorded_tool(tool: BaseTool) -> BaseTool:
-    made = tool.model_copy()
-    works = "func" if "func" in vars(tool) else "_run"  # a decorated function, or a class
+def _stop_if_failed(_: object) -> None:
+    attempt = _attempt.get()
+    if attempt is not None:
+        _wait_for_handlers(attempt)
+        if attempt.failure is not None:
+            raise HookAborted(str(attempt.failure))
 
-    def use(*given: Any, **named: Any) -> Any:
-        def work() -> Any:
-            result = getattr(tool, works)(*given, **named)
-            return to_jsonable_python(asyncio.run(result) if inspect.iscoroutine(result) else result, fallback=str)
 
-        return tool_recorded_here(tool.name, [list(given), named], work)
-
-    vars(made)[works] = use
-    return made
+@cache
+def _install_handlers() -> None:
+    crewai_event_bus.register_handler(LLMCallCompletedEvent, _charge)
+    register_before_llm_call_hook(_stop_if_failed)
+    register_before_tool_call_hook(_stop_if_failed)

@@ -1,152 +1,161 @@
-"""LlamaIndex: a workflow as a step, also an agent. Answers of its models, uses of its tools and results of its steps are recorded."""
+"""LlamaIndex: a workflow or an agent as a whole-agent step.
+
+The adapter uses LlamaIndex's instrumentation. The dispatcher is global, so the handlers do nothing outside a step of this adapter.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import copy
-from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import replace
-from types import MethodType
+from collections.abc import Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 from llama_index.core.agent.workflow import AgentOutput
-from llama_index.core.callbacks.token_counting import get_tokens_from_response
-from llama_index.core.llms import LLM, ChatMessage, ChatResponse
-from llama_index.core.tools import BaseTool, ToolOutput, adapt_to_async_tool
-from llama_index.core.workflow import HumanResponseEvent, InputRequiredEvent, JsonSerializer, StopEvent, Workflow
-from pydantic_core import to_jsonable_python
+from llama_index.core.instrumentation import get_dispatcher
+from llama_index.core.instrumentation.event_handlers import BaseEventHandler
+from llama_index.core.instrumentation.events.llm import (
+    LLMChatEndEvent,
+    LLMChatInProgressEvent,
+    LLMCompletionEndEvent,
+    LLMCompletionInProgressEvent,
+)
+from llama_index.core.instrumentation.span_handlers import NullSpanHandler
+from llama_index.core.llms import LLM
+from llama_index.core.llms.structured_llm import StructuredLLM
+from llama_index.core.workflow import InputRequiredEvent, StopEvent, Workflow
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, prompt_of, recorded, step_function
+from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.prompts import Prompt, prompt_of
+from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.verifier.prompt import compact
 
 __all__ = ["llama_index"]
 
+_PROVIDERS = {"azure_openai": "azure", "litellm": "", "openai_like": "custom"}
+
 
 def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = prompt_of, **options: Any) -> StepFunction:
-    """A step that runs `workflow`: ``Step("research", llama_index(agent))``. Its output is its result; of an agent, the text.
+    """Create a whole-agent step from a LlamaIndex agent or workflow: ``Step("research", llama_index(agent))``.
 
-    `message` = the field of the start event that has the user's message. `prompt` makes that message of the step's context, or all fields
-    of the event. `options` go to ``workflow.run``, such as ``max_iterations=``. An InputRequiredEvent waits for a person.
+    Model calls, tool calls and workflow steps are not recorded: after an interruption the whole workflow runs again. Tools can protect
+    their effects with ``current_step().once``. ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
 
-    Models and tools are recorded that the workflow has as attributes, and steps that do not take the workflow's context. A step or a tool
-    that takes it runs again after a crash: let it work through `current_step`. The workflow's own time-out is off.
+    Every call of a LlamaIndex `LLM` is charged, but embeddings are not. To get the usage of streamed responses, the adapter adds
+    ``stream_options`` to the `additional_kwargs` of OpenAI models that have none. The attempt fails if an agent reaches its iteration
+    limit or receives a response that was cut off.
+
+    Args:
+        workflow: The agent or workflow.
+        message: The field of the start event that receives the prompt and the hint of a rejection.
+        prompt: Builds the prompt from the step context. It can also return all fields of the start event by name.
+        **options: Further fields of the start event, such as ``max_iterations``.
+
+    Returns:
+        A step function. Its output is the workflow's result. For an agent it is an instance of `output_cls`, or else the text.
+
+    Raises:
+        InvalidConfig: The agent would guess an answer at its iteration limit, or `options` has state that all runs would share.
     """
-    runs = _recorded_workflow(workflow)
+    if (options.get("early_stopping_method") or getattr(workflow, "early_stopping_method", None)) == "generate":
+        raise InvalidConfig("early_stopping_method must be 'force', got 'generate'. An unfinished agent must fail its step.")
+    if shared := sorted(options.keys() & {"ctx", "memory"}):
+        raise InvalidConfig(f"{shared[0]}= would be shared by all runs and attempts. Create it in prompt=, which can return all fields.")
+    stop_event = workflow.stop_event_class
+    returns: Any = getattr(workflow, "output_cls", None) or (Any if stop_event is StopEvent else stop_event)
+    _install_handlers()
 
     async def run(ctx: StepContext) -> Any:
-        request, more = prompt(ctx), correction(ctx)
-        fields = dict(request) if isinstance(request, Mapping) else {message: request}
-        if more is not None and message in fields:
-            fields[message] = f"{fields[message]}\n\n{more}"
-        handler = runs.run(**fields, **options)
-        try:
-            async with asyncio.TaskGroup() as answers:
-                async for event in handler.stream_events():
-                    if isinstance(event, InputRequiredEvent):
-                        answers.create_task(_answer(ctx, handler, event))
-            return _output(await handler, returns)
-        finally:
-            await handler.cancel_run()  # or it would keep running
+        fields = _start_fields(ctx, message, prompt)
+        with attempt_of(ctx) as attempt:
+            token = _meter.set(_Meter(attempt))
+            try:
+                result = await _result(workflow.run(**fields, **options), attempt)
+            finally:
+                _meter.reset(token)
+        if not isinstance(result, AgentOutput):
+            return result
+        return str(result) if returns is Any else returns.model_validate(result.structured_response)
 
-    returns = getattr(workflow, "output_cls", None) or (workflow.stop_event_class if workflow.stop_event_class is not StopEvent else Any)
     return step_function(run, f"the workflow {type(workflow).__name__}", returns)
 
 
-async def _answer(ctx: StepContext, handler: Any, event: InputRequiredEvent) -> None:
-    asked = dict(event)
-    answer = await ctx.ask(str(asked.pop("prefix", None) or compact(asked)))
-    await handler.send_event(HumanResponseEvent(**asked, response=answer))
+def _start_fields(ctx: StepContext, message: str, prompt: Prompt) -> dict[str, Any]:
+    request, hint = prompt(ctx), correction(ctx)
+    fields = dict(request) if isinstance(request, Mapping) else {message: request}
+    if hint is not None:
+        if not isinstance(fields.get(message), str):
+            raise NonRetryableError(f"The field {message!r} must be text to receive the hint of a rejection. Set message= to a text field.")
+        fields[message] += f"\n\n{hint}"
+    return fields
 
 
-def _output(result: Any, returns: Any) -> Any:
-    if not isinstance(result, AgentOutput):
-        return result
-    return str(result) if result.structured_response is None else result.get_pydantic_model(returns)
+async def _result(handler: Any, attempt: Attempt) -> Any:
+    try:
+        async for event in handler.stream_events():
+            if isinstance(event, InputRequiredEvent):
+                attempt.fail(human_input_error("An InputRequiredEvent"))
+            attempt.check()
+        return await handler
+    finally:
+        await handler.cancel_run()  # otherwise the workflow keeps running
 
 
-def _recorded_workflow(workflow: Workflow) -> Workflow:
-    """A copy of a workflow whose models, tools and steps are recorded. LlamaIndex retries none of them, and sets them no time."""
-    made = copy.copy(workflow)
-    for name, value in list(vars(made).items()):
-        match value:
-            case LLM():
-                vars(made)[name] = _recorded_model(value)
-            case [*tools] if tools and all(isinstance(one, BaseTool) for one in tools):
-                vars(made)[name] = [_recorded_tool(one) for one in tools]
-            case dict() if value and all(isinstance(one, Workflow) for one in value.values()):  # the agents of an AgentWorkflow
-                vars(made)[name] = {key: _recorded_workflow(one) for key, one in value.items()}
-    steps = {name: _recorded_step(name, step, made) for name, step in workflow._get_steps().items()}
-    vars(made).update(steps, _get_steps=lambda: steps, _timeout=None, _broker_config=None)
-    return made
+@dataclass
+class _Meter:
+    """The model calls of one attempt."""
+
+    attempt: Attempt
+    calls: dict[str, ModelCall] = field(default_factory=dict)  # by span
+    last_raw: Any = None
 
 
-def _recorded_step(name: str, step: Any, workflow: Workflow) -> Callable[..., Any]:
-    """A step that is not retried. What it returns depends on its events alone if it does not take the context: then that is recorded."""
-    config, events = step._step_config, JsonSerializer(allowed_types=workflow.events)
-    resources = {resource.name for resource in config.resources}
-    does = MethodType(step.__func__, workflow) if isinstance(step, MethodType) else step
-
-    async def use(given: dict[str, Any]) -> Any:
-        return await does(**given) if asyncio.iscoroutinefunction(does) else await asyncio.to_thread(does, **given)
-
-    async def run(**given: Any) -> Any:
-        if config.context_parameter:
-            return await use(given)
-        known_by = {name: events.serialize(one) for name, one in given.items() if name not in resources}
-
-        async def work() -> Any:
-            return events.serialize(await use(given))
-
-        return events.deserialize(await recorded(name, known_by, work))
-
-    vars(run)["_step_config"] = replace(config, retry_policy=None)
-    return run
+_meter: ContextVar[_Meter | None] = ContextVar("agentraft_llama_index_meter", default=None)
 
 
-def _recorded_model(model: LLM) -> LLM:
-    made = model.model_copy()
-    if hasattr(made, "max_retries"):
-        made.max_retries = 0  # the step is retried
-    client = getattr(made, "_aclient", None)  # one that it was given, or has made before
-    if client is not None and hasattr(client, "with_options"):
-        made._aclient = client.with_options(max_retries=0)
-    provider = type(model).__module__.removeprefix("llama_index.llms.").partition(".")[0]
-
-    async def achat(messages: Any, **named: Any) -> ChatResponse:
-        async def ask() -> Any:
-            response = await type(made).achat(made, messages, **named)
-            book(provider, made.metadata.model_name, *get_tokens_from_response(response))
-            return response.message.model_dump(mode="json")
-
-        known_by = [[one.model_dump(mode="json") for one in messages], to_jsonable_python(named, fallback=str)]
-        return ChatResponse(message=ChatMessage.model_validate(await recorded(made.metadata.model_name, known_by, ask)))
-
-    async def astream_chat(messages: Any, **named: Any) -> AsyncIterator[ChatResponse]:
-        async def at_once() -> AsyncIterator[ChatResponse]:
-            yield await achat(messages, **named)
-
-        return at_once()
-
-    vars(made).update(achat=achat, astream_chat=astream_chat)
-    return made
+@cache
+def _install_handlers() -> None:
+    get_dispatcher().add_span_handler(_Spans())
+    get_dispatcher().add_event_handler(_Responses())
 
 
-def _recorded_tool(tool: BaseTool) -> BaseTool:
-    made = copy.copy(adapt_to_async_tool(tool))
-    if getattr(made, "requires_context", False):
-        return made
-    name, use = made.metadata.get_name(), made.acall
+class _Spans(NullSpanHandler):  # type: ignore[misc]
+    """Finds the model behind each call, and the agents that reach their iteration limit."""
 
-    async def acall(*given: Any, **named: Any) -> ToolOutput:
-        async def call() -> Any:
-            try:
-                output = await use(*given, **named)
-            except Exception as error:  # noqa: BLE001 - the agent tells its model, and after a crash it has to say the same
-                output = ToolOutput(name, str(error), raw_input=named, raw_output=str(error), is_error=True)
-            return to_jsonable_python(output, fallback=str)
+    def span_enter(self, id_: str, bound_args: Any, instance: Any = None, **kwargs: Any) -> None:
+        meter = _meter.get()
+        if meter is None or not isinstance(instance, LLM) or isinstance(instance, StructuredLLM):  # which only wraps another model
+            return
+        modules = [kind.__module__.split(".") for kind in type(instance).__mro__]
+        packages = [parts[2] for parts in modules if parts[:2] == ["llama_index", "llms"]] or ["custom"]
+        if any(parts[2:] == ["openai", "base"] for parts in modules):
+            instance.additional_kwargs.setdefault("stream_options", {"include_usage": True})
+        base_url = getattr(instance, "azure_endpoint", None) or getattr(instance, "api_base", None) or getattr(instance, "base_url", None)
+        model = getattr(instance, "model", None)
+        name = model if isinstance(model, str) else instance.metadata.model_name
+        meter.calls[id_] = ModelCall(_PROVIDERS.get(packages[0], packages[0]), name, base_url)
 
-        return ToolOutput(**await recorded(name, [given, named], call))
+    def span_drop(self, id_: str, bound_args: Any, instance: Any = None, err: BaseException | None = None, **kwargs: Any) -> None:
+        meter = _meter.get()
+        if meter is not None and str(err).startswith("Max iterations of "):
+            meter.attempt.fail(AgentUnfinished("The agent reached its iteration limit (max_iterations)."))
 
-    vars(made)["acall"] = acall
-    return made
+
+class _Responses(BaseEventHandler):  # type: ignore[misc]
+    """Charges each model call when its response ends."""
+
+    def handle(self, event: Any, **kwargs: Any) -> None:
+        meter = _meter.get()
+        is_end = isinstance(event, (LLMChatEndEvent, LLMCompletionEndEvent))
+        if meter is None or not (is_end or isinstance(event, (LLMChatInProgressEvent, LLMCompletionInProgressEvent))):
+            return
+        call, raw = meter.calls.get(event.span_id), getattr(event.response, "raw", None)
+        if call is None:
+            return
+        call.observe(raw)
+        if is_end:
+            del meter.calls[event.span_id]
+            if raw is None or raw is not meter.last_raw:  # a model method that delegates to another reports the response twice
+                meter.last_raw = raw
+                call.finish(meter.attempt)

@@ -1,91 +1,153 @@
-"""smolagents: an agent as a step, made anew for each attempt. Every answer of its model and every use of a tool is recorded."""
+"""smolagents: an agent as a whole-agent step.
+
+smolagents has no hooks for model calls, so the adapter runs shallow copies of the agents with these members replaced: the model's
+`generate`, `generate_stream` and `retryer` (the only place where the raw chunks of a stream are visible), the agent's
+`provide_final_answer`, and the local executor's `send_tools` and `additional_functions`.
+"""
 
 from __future__ import annotations
 
+import contextvars
 import copy
-from collections.abc import Callable
-from typing import Any
+import io
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, NoReturn
 
-from smolagents import ChatMessage, MultiStepAgent, Tool
-from smolagents.models import TokenUsage, get_dict_from_nested_dataclasses
+from smolagents import AgentImage, AgentText, LocalPythonExecutor, MultiStepAgent
 
-from agentraft_ray.agents.adapter import (
-    AgentUnfinished,
-    Prompt,
-    book,
-    correction,
-    prompt_of,
-    recorded_here,
-    step_function,
-    tool_recorded_here,
-)
+from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.prompts import Prompt, prompt_of
+from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["smolagents"]
 
+_PROVIDERS = {"AmazonBedrockModel": "bedrock", "AzureOpenAIModel": "azure", "LiteLLMModel": "", "OpenAIModel": "openai"}
 
-def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of, **options: Any) -> StepFunction:
-    """A step that runs an agent: ``Step("research", smolagents(make_agent))``. Its output is the final answer.
 
-    `make` makes the agent: one that is used twice remembers the first task. `prompt` makes the task of the step's context. `options` go to
-    ``agent.run``, such as ``max_steps=``.
+def smolagents(
+    make: Callable[[], MultiStepAgent],
+    prompt: Prompt = prompt_of,
+    *,
+    max_steps: int | None = None,
+    additional_args: dict[str, Any] | None = None,
+    images: list[Any] | None = None,
+) -> StepFunction:
+    """Create a whole-agent step from a smolagents agent: ``Step("research", smolagents(make_agent))``.
+
+    Model and tool calls are not recorded: after an interruption the whole agent runs again. Tools can protect their effects with
+    ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
+
+    The model calls of the agent and its managed agents are charged, but not those that a tool makes itself. The attempt fails if any of
+    these agents reaches its step limit or receives a response that was cut off.
+
+    Args:
+        make: Creates the agent for each attempt. An agent holds its conversation, so runs cannot share one.
+        prompt: Builds the agent's task from the step context.
+        max_steps: Passed to ``agent.run``.
+        additional_args: Passed to ``agent.run``.
+        images: Passed to ``agent.run``.
+
+    Returns:
+        A step function. Its output is the final answer as a plain value; an image is returned as PNG bytes.
     """
 
     def run(ctx: StepContext) -> Any:
-        agent = make()
-        _record(agent)
-        texts = [prompt(ctx), correction(ctx)]
-        result = agent.run("\n\n".join(text for text in texts if text is not None), return_full_result=True, **options)
-        if result.state != "success":
-            raise AgentUnfinished(f"the agent has used up its {len(result.steps)} steps")
-        return result.output
+        task = "\n\n".join(text for text in (prompt(ctx), correction(ctx)) if text is not None)
+        with attempt_of(ctx) as attempt:
+            agent = _instrumented(make(), attempt)
+            output = agent.run(task, max_steps=max_steps, additional_args=additional_args, images=images, return_full_result=False)
+        return _plain(output)
 
     return step_function(run, "an agent of smolagents")
 
 
-def _record(agent: MultiStepAgent) -> None:
-    """Make an agent, and those that it leads, use its model and its tools through the step."""
-    agent.model = _recorded_model(agent.model)
-    agent.tools = {name: tool if name == "final_answer" else _recorded_tool(tool) for name, tool in agent.tools.items()}
-    for managed in agent.managed_agents.values():
-        _record(managed)
+def _instrumented(original: MultiStepAgent, attempt: Attempt) -> MultiStepAgent:
+    def out_of_steps(*_: Any, **__: Any) -> NoReturn:
+        raise attempt.fail(AgentUnfinished(f"The agent {original.name or type(original).__name__!r} reached its step limit (max_steps)."))
+
+    agent = copy.copy(original)
+    agent.model = _metered(original.model, attempt)
+    agent.managed_agents = {name: _instrumented(managed, attempt) for name, managed in original.managed_agents.items()}
+    agent.provide_final_answer = out_of_steps
+    if isinstance(getattr(agent, "python_executor", None), LocalPythonExecutor):
+        agent.python_executor = _with_context(agent.python_executor)
+    return agent
 
 
-def _recorded_model(model: Any) -> Any:
-    made = copy.copy(model)
-    if hasattr(getattr(model, "client", None), "with_options"):
-        made.client = model.client.with_options(max_retries=0)  # the step is retried
-    if hasattr(model, "retryer"):
-        made.retryer = copy.copy(model.retryer)
-        made.retryer.max_attempts = 1
+def _with_context(original: LocalPythonExecutor) -> LocalPythonExecutor:
+    """Return an executor whose tools see the step. It runs code in a thread that does not inherit context variables."""
+    context, executor = contextvars.copy_context(), copy.copy(original)
 
-    def generate(messages: list[Any], *more: Any, tools_to_call_from: list[Tool] | None = None, **named: Any) -> ChatMessage:
-        def ask() -> dict[str, Any]:
-            if tools_to_call_from is not None:
-                named["tools_to_call_from"] = tools_to_call_from
-            answer = type(made).generate(made, messages, *more, **named)
-            used = answer.token_usage or TokenUsage(0, 0)
-            book("", str(model.model_id), used.input_tokens, used.output_tokens)
-            return _plain(answer) | {"used": [used.input_tokens, used.output_tokens]}
+    def call(tool: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return context.copy().run(tool, *args, **kwargs)
 
-        known_by = [[_plain(one) for one in messages], [tool.name for tool in tools_to_call_from or ()]]
-        answer = recorded_here(str(model.model_id), known_by, ask)
-        return ChatMessage.from_dict(answer, token_usage=TokenUsage(*answer["used"]))
+    def bound(tools: dict[str, Any]) -> dict[str, Any]:
+        return {name: partial(call, tool) if callable(tool) and not isinstance(tool, type) else tool for name, tool in tools.items()}
 
-    vars(made)["generate"] = generate
-    return made
+    executor.additional_functions = bound(original.additional_functions)
+    executor.send_tools = lambda tools: type(original).send_tools(executor, bound(tools))
+    return executor
 
 
-def _plain(message: Any) -> dict[str, Any]:
-    found: dict[str, Any] = message if isinstance(message, dict) else get_dict_from_nested_dataclasses(message, ignore_key="raw")
-    return {name: found.get(name) for name in ("role", "content", "tool_calls")}
+def _metered(model: Any, attempt: Attempt) -> Any:
+    def generate(*args: Any, **kwargs: Any) -> Any:
+        attempt.check()
+        call = _call_of(model)
+        message = model.generate(*args, **kwargs)
+        call.observe(message.raw)
+        if message.token_usage is not None:
+            call.count(message.token_usage.input_tokens, message.token_usage.output_tokens)
+        call.finish(attempt)
+        attempt.check()
+        return message
+
+    def generate_stream(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        attempt.check()
+        call, used = _call_of(model), []
+        for delta in _observed(model, call).generate_stream(*args, **kwargs):
+            used += [delta.token_usage] if delta.token_usage is not None else []
+            yield delta
+        call.count(sum(one.input_tokens for one in used), sum(one.output_tokens for one in used))
+        call.finish(attempt)
+        attempt.check()
+
+    metered = copy.copy(model)
+    metered.generate = generate
+    if hasattr(model, "generate_stream"):
+        metered.generate_stream = generate_stream
+    return metered
 
 
-def _recorded_tool(tool: Tool) -> Tool:
-    made = copy.copy(tool)
+def _observed(model: Any, call: ModelCall) -> Any:
+    """Return a model that shows `call` the raw chunks of its stream. The deltas lack the finish reason and the cache counts."""
+    if not hasattr(model, "retryer"):
+        return model
 
-    def forward(*given: Any, **named: Any) -> Any:
-        return tool_recorded_here(tool.name, [list(given), named], lambda: tool.forward(*given, **named))
+    def retryer(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        for chunk in model.retryer(*args, **kwargs):
+            call.observe(chunk)
+            yield chunk
 
-    vars(made)["forward"] = forward
-    return made
+    observed = copy.copy(model)
+    observed.retryer = retryer
+    return observed
+
+
+def _call_of(model: Any) -> ModelCall:
+    provider = next((_PROVIDERS[kind.__name__] for kind in type(model).__mro__ if kind.__name__ in _PROVIDERS), "custom")
+    base_url = getattr(model, "api_base", None) or getattr(getattr(model, "client", None), "base_url", None)
+    return ModelCall(provider, str(model.model_id), base_url)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, AgentText):
+        return str.__str__(value.to_raw())
+    if isinstance(value, AgentImage):
+        data = io.BytesIO()
+        value.to_raw().save(data, format="PNG")
+        return data.getvalue()
+    if type(value) is dict:
+        return {_plain(key): _plain(item) for key, item in value.items()}
+    return type(value)(map(_plain, value)) if type(value) in {list, tuple, set} else value

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 from agentraft_ray.pipeline import StepFunction
 
@@ -64,26 +63,3 @@ def with_pydantic_ai(base_url: str, look_up: Tool, order: Tool) -> StepFunction:
 
     model = OpenAIChatModel("any", provider=OpenAIProvider(openai_client=client_of(base_url)))
     return pydantic_ai(Agent(model, tools=[look_up, Tool(order, requires_approval=True)]))
-
-
-def with_smolagents(base_url: str, look_up: Tool, order: Tool) -> StepFunction:
-    from smolagents import LogLevel, OpenAIModel, ToolCallingAgent
-    from smolagents import Tool as SmolTool
-
-    from agentraft_ray.agents import smolagents
-
-    class LookUp(SmolTool):
-        name = "look_up"
-        description = "Look a topic up."
-        inputs: ClassVar = {"topic": {"type": "string", "description": "what to look up"}}
-        output_type = "string"
-
-        def forward(self, topic: str) -> str:
-            return asyncio.run(look_up(topic))
-
-    def make() -> ToolCallingAgent:
-        model = OpenAIModel("any", base_url, "key")
-        _opened.append(model.client)
-        return ToolCallingAgent([LookUp()], model, verbosity_level=LogLevel.OFF)
-
-    return smolagents(make)

@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray.protocol import outage
 from agentraft_ray.testing.agent_conformance import AgentConformance
-from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai, with_smolagents
+from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai
 from tests.certificates import one_authority  # noqa: F401 - a fixture
 
 
@@ -33,8 +33,3 @@ class TestOpenAIAgents(AgentConformance):
 
 class TestPydanticAI(AgentConformance):
     agent = staticmethod(with_pydantic_ai)
-
-
-class TestSmolagents(AgentConformance):
-    agent = staticmethod(with_smolagents)
-    asks = False  # it has no approvals

@@ -8,18 +8,16 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Iterator
-from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.agent_conformance import AgentConformance
-from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai, with_smolagents
+from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai
 
 pytestmark = pytest.mark.ray
 only_with_all = pytest.mark.skipif(find_spec("crewai") is None, reason="`make test-agents-ray` runs this")
@@ -52,36 +50,6 @@ class TestLangGraph(OnRay):
 @only_with_all
 class TestOpenAIAgents(OnRay):
     agent = staticmethod(with_openai_agents)
-
-
-@only_with_all
-class TestSmolagents(OnRay):
-    agent = staticmethod(with_smolagents)
-    asks = False
-
-
-@only_with_all
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the frameworks' own
-class Apart(OnRay):
-    """With the agent of a class in tests/agents/apart, which has the same name."""
-
-    module: ClassVar[str]
-
-    def agent(self, base_url: str, look_up: Any, order: Any) -> StepFunction:
-        return getattr(import_module(f"tests.agents.apart.{self.module}"), type(self).__name__)().agent(base_url, look_up, order)
-
-
-class TestADK(Apart):
-    module = "test_adk"
-
-
-class TestCrewAI(Apart):
-    module = "test_crewai"
-    asks = False
-
-
-class TestLlamaIndex(Apart):
-    module = "test_llama_index"
 
 
 @only_with_all

@@ -1,55 +1,57 @@
-"""The adapter for CrewAI goes through the public suite, in an environment of its own: CrewAI asks for older packages than the others."""
+"""CrewAI as a whole-agent step, in a separate environment: CrewAI needs older packages than the other frameworks."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 from typing import Any
 
 import pytest
 
-os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}  # it reads them when it is imported
+os.environ |= {"CREWAI_DISABLE_TELEMETRY": "true", "CREWAI_TRACING_ENABLED": "false"}  # CrewAI reads them on import
 pytest.importorskip("crewai", reason="CrewAI is tested by `make test-agents`")
 
-from crewai import LLM, Agent, Crew
+from crewai import LLM, Agent, Crew, Process
 from crewai import Task as CrewTask
 from crewai.tools import tool
 
-from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray import NonRetryableError
 from agentraft_ray.agents import crewai
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.agent_conformance import AgentConformance
-from agentraft_ray.testing.model_server import ModelServer, Reply
+from tests.agents.whole_agents import MODEL, Tool, Turn, WholeAgentSuite, assert_charged, run
 
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # its own fields
-
-
-class TestCrewAI(AgentConformance):
-    asks = False  # it has no approvals
-
-    def agent(self, base_url: str, look_up: Any, order: Any) -> StepFunction:
-        @tool("look_up")
-        def find(topic: str) -> str:
-            """Look a topic up."""
-            return asyncio.run(look_up(topic))
-
-        model = LLM("openai/gpt-4o", base_url=base_url, api_key="key")
-        researcher = Agent(role="researcher", goal="find things out", backstory="curious", tools=[find], llm=model)
-        return crewai(Crew(agents=[researcher], tasks=[CrewTask(description="{task}", expected_output="a text", agent=researcher)]))
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrewAI's own fields
 
 
-async def test_a_person_says_what_to_change_until_the_answer_is_good() -> None:
-    async with ModelServer(lambda asked: Reply(text="Saône, 473 km" if "how long" in str(asked.body["messages"]) else "Saône")) as server:
-        model = LLM("openai/gpt-4o", base_url=server.base_url("openai"), api_key="key")
-        geographer = Agent(role="geographer", goal="know rivers", backstory="well travelled", llm=model)
-        described = CrewTask(description="{task}", expected_output="a river", agent=geographer, human_input=True)
-        coordinator = wrap(Pipeline([Step("river", crewai(Crew(agents=[geographer], tasks=[described])))]))
-        waiting = await coordinator.run(Task("Which river?", id="r"))
-        assert waiting.waiting_for[0].endswith("what to change: Saône"), waiting.error
-        await coordinator.answer("r", "Say how long it is")
-        waiting = await coordinator.resume("r")
-        assert waiting.waiting_for[0].endswith("what to change: Saône, 473 km"), waiting.error
-        await coordinator.answer("r", "yes")
-        result = await coordinator.resume("r")
-    assert result.output == "Saône, 473 km", result.error
-    assert len(server.asked) == 2
+class TestCrewAI(WholeAgentSuite):
+    streams = False
+
+    def model(self) -> Any:
+        model = LLM(f"openai/{MODEL}", base_url=self.server.url, api_key="key", stream=self.streams)
+        self.clients.callback(model._get_sync_client().close)
+        return model
+
+    def crew(self, book: Tool, *, human_input: bool = False, **options: Any) -> Crew:
+        @tool("book")
+        def book_room() -> str:
+            """Book a room."""
+            return book()
+
+        agent = Agent(role="clerk", goal="book rooms", backstory="careful", tools=[book_room], llm=self.model(), max_iter=3)
+        task = CrewTask(description="{task}", expected_output="a text", agent=agent, human_input=human_input)
+        return Crew(agents=[agent], tasks=[task], **options)
+
+    def step(self, book: Tool) -> StepFunction:
+        return crewai(self.crew(book))
+
+    def test_human_input_is_rejected(self) -> None:
+        with pytest.raises(NonRetryableError, match="human_input=True"):
+            crewai(self.crew(str, human_input=True))
+
+    async def test_manager_and_delegate_are_charged(self) -> None:
+        delegate = Turn(tool="delegate_work_to_coworker", arguments={"task": "Book", "context": "None", "coworker": "clerk"})
+        self.server.script = lambda body: delegate if len(self.server.bodies) == 1 else Turn()
+        assert_charged(await run(crewai(self.crew(str, process=Process.hierarchical, manager_llm=self.model()))), 3)
+
+
+class TestCrewAIStreaming(TestCrewAI):
+    streams = True
