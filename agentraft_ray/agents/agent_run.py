@@ -7,7 +7,7 @@ never digested, so a timestamp in the instructions does not invalidate the journ
     while ...:
         turn = run.next_turn()
         hint = await turn.hint()                        # append it to the conversation, permanently
-        response = await turn.model("gpt-5", request)   # `request` returns plain data and charges its cost
+        response = await turn.model(name, request)      # `request` returns plain data and charges its cost
         if await turn.approve(0, "refund", arguments):
             result = await turn.tool(0, "refund", arguments, call_tool)
 """

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.identity import OwnerToken, digest
 from agentraft_ray.protocol import RunMachine, fold
+from agentraft_ray.protocol.journal import SEGMENT_BYTES
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
     AnyCommand,
@@ -36,6 +37,10 @@ RUN = "run-1"
 _USUAL = Policies(verifier="v1")
 
 
+def _path(name: str) -> bytes:
+    return name.encode().ljust(SEGMENT_BYTES, b".")
+
+
 class ScriptedRun:
     """One owner's epoch after the other over one log; `trace` has a line for everything."""
 
@@ -46,6 +51,7 @@ class ScriptedRun:
         self.trace: list[str] = []
         self.now = 100.0
         self.epoch = 0
+        self.messages = 0
         self.open: list[AnyCommand] = []
         admitted = RunAdmitted(RUN, TaskRecord("the task", b"\x80", "task-1"), plan.spec, plan.fingerprint, self.now)
         self._write(encode_record(admitted), "RunAdmitted")
@@ -98,8 +104,8 @@ class ScriptedRun:
         ]
         return self.feed(VerdictReturned(self._next(Verify).call, verdicts[0], speculative=tuple(map(Verdict, verdicts[1:]))))
 
-    def raises(self, message: str, given: str = "") -> ScriptedRun:
-        return self.feed(StepRaised(self._next(RunStep).call, FailureCause.RAISED, message, given=given.encode()))
+    def raises(self, message: str, cause: str = "") -> ScriptedRun:
+        return self.feed(StepRaised(self._next(RunStep).call, FailureCause.RAISED, message, causes=(_path(cause),) if cause else ()))
 
     def answers_question(self, question: str, answer: str, name: str) -> ScriptedRun:
         return self.feed(CommandReceived(name, "answer", 0, 0, question.encode(), "ann", answer))
@@ -111,8 +117,13 @@ class ScriptedRun:
         running = next(command for command in self.open if isinstance(command, RunStep))
         data = None if output is None else output.encode()
         kind: CallKind = "question" if question else "effect" if effect else "call"
-        made = InnerCall(name.encode(), kind, effect or "ended", name, b"arguments", data, question=question)
-        return self.feed(StepCalled(running.call, 1, (made,), Cost(tokens)))
+        stage = "began" if question else effect or "ended"
+        identity = b"" if kind == "call" else name.encode()
+        made = InnerCall(
+            identity, kind, stage, name, b"arguments", data, question=question, path=_path(name), is_delivered=data is not None
+        )
+        self.messages += 1
+        return self.feed(StepCalled(running.call, 1, (made,), Cost(tokens), self.messages))
 
     def loses_worker(self) -> ScriptedRun:
         return self.feed(WorkerLost(self._next(RunStep).call))
@@ -266,14 +277,14 @@ def is_tried_again() -> ScriptedRun:
 
 
 def calls_inside() -> ScriptedRun:
-    """A crash between two calls, an effect whose end is lost, and an error that takes the last result back."""
+    """A crash between two calls, an effect whose end is lost, and two errors, of which the second rewinds the journal."""
     budget = BudgetSpec(attempts=20, tokens=200, reserve=(50, 0.0, 0.0))
     run = ScriptedRun(Policies(verifier="v1", budget=budget), agent=None)
     run.calls("search", "a page", tokens=5).calls("pay", effect="began")
     run.claim()
     run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended").calls("sum", "3", tokens=5)
-    run.raises("unknown sum", given="sum").calls("sum", "4", tokens=5)
-    return run.raises("still unknown").calls("search", "another page", tokens=5).commits("done")
+    run.raises("unknown sum", cause="sum").calls("sum", "4", tokens=5)
+    return run.raises("unknown sum").calls("sum", "5", tokens=5).commits("done")
 
 
 def asks_people() -> ScriptedRun:

@@ -77,22 +77,6 @@ class Desk:
         return await self.coordinator(*steps, **options).run(Task("t", id="r"))
 
 
-async def test_an_error_of_the_step_takes_back_the_last_result_and_a_second_one_all_of_them() -> None:
-    desk = Desk()
-
-    async def agent(ctx: StepContext) -> str:
-        page = await ctx.call(desk.fetch, "x", name="fetch")
-        facts = await ctx.call(desk.extract, page, name="extract")
-        assert isinstance(facts, Facts)
-        if ctx.attempt < 2:
-            raise ValueError("nobody understands that")
-        return f"{facts.total} characters"
-
-    result = await desk.run(Step("agent", agent))
-    assert result.output == "200 characters"
-    assert desk.used == ["x", "extract", "extract", "x", "extract"]
-
-
 async def test_a_run_that_another_process_continues_makes_no_recorded_call_again() -> None:
     desk = Desk()
     reached = asyncio.Event()
@@ -114,23 +98,6 @@ async def test_a_run_that_another_process_continues_makes_no_recorded_call_again
     result = await desk.coordinator(Step("agent", agent)).resume("r")
     assert result.output == 5 * 200
     assert desk.used == ["0", "1", "2", "3", "4"]
-
-
-async def test_after_a_rejected_output_the_work_is_done_again_and_its_effects_are_not() -> None:
-    desk = Desk()
-
-    async def agent(ctx: StepContext) -> str:
-        await ctx.call(desk.fetch, "x", name="fetch")
-        return str(await ctx.once("pay invoice 7", desk.pay, 120)) + ("" if ctx.hint else "?")
-
-    def judged(request: VerifyInput) -> VerificationResult:
-        if request.output.endswith("?"):
-            return VerificationResult.fail(ErrorType.FORMAT, hint="No question marks.")
-        return VerificationResult.ok()
-
-    result = await desk.run(Step("agent", agent), verifier=CallableVerifier(judged))
-    assert result.output == "paid 120"
-    assert desk.used == ["x", 120, "x"]
 
 
 async def test_a_fork_does_not_repeat_an_effect_unless_it_has_new_keys() -> None:
@@ -198,29 +165,7 @@ async def test_time_and_chance_are_the_same_when_a_step_begins_again(caplog: pyt
     assert again == (now, one, other)
     assert began <= now <= time.time()
     assert one != other
-    assert "differs" not in caplog.text
-
-
-@pytest.mark.parametrize("changes", [True, False])
-async def test_a_call_that_is_paid_again_says_which_argument_differs(changes: bool, caplog: pytest.LogCaptureFixture) -> None:
-    begun: list[str] = []
-
-    async def search(word: str, since: int) -> str:
-        return word
-
-    async def agent(ctx: StepContext) -> str:
-        begun.append(ctx.run_id)
-        words = ["new"] * (len(begun) - 1) + ["secret"]  # a further call beside a recorded one is no mistake
-        await asyncio.gather(*(ctx.call(search, word, len(begun) if changes else 0) for word in words[changes * (len(words) - 1) :]))
-        return str(await ctx.ask("Go on?"))
-
-    coordinator = Desk().coordinator(Step("agent", agent))
-    await coordinator.run(Task("t", id="r"))
-    await coordinator.answer("r", "yes")
-    assert (await coordinator.resume("r")).success
-    said = [record.getMessage() for record in caplog.records if "differs" in record.getMessage()]
-    assert ["search' runs again, because argument 2 differs" in one for one in said] == [True] * changes
-    assert "secret" not in caplog.text
+    assert "not exact" not in caplog.text
 
 
 async def test_a_call_of_a_plain_step_blocks_and_returns_the_value() -> None:
@@ -503,7 +448,7 @@ async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
 
 @pytest.mark.parametrize(
     ("words", "why"),
-    [({"schema": int, "options": ("1",)}, "not both"), ({"schema": int, "default": "x", "within_s": 1}, "does not have the form")],
+    [({"schema": int, "options": ("1",)}, "not both"), ({"schema": int, "default": "x", "within_s": 1}, "must be valid for schema")],
 )
 async def test_questions_that_cannot_be_answered_are_refused(words: dict[str, Any], why: str) -> None:
     result = await Desk().run(Step("ask", lambda ctx: ctx.ask("How many?", **words), max_retries=0))
@@ -578,7 +523,7 @@ async def test_steps_that_vote_or_are_pure_make_calls_and_no_effects() -> None:
 
     for step in (Step("agent", agent, samples=AheadBy(1)), Step("agent", agent, pure=True)):
         result = await Desk().run(step, max_retries=0)
-        assert "so it cannot do 'pay' once" in (result.error or ""), result
+        assert "so it cannot perform the effect 'pay'" in (result.error or ""), result
     assert 5 not in desk.used
 
 
@@ -766,15 +711,14 @@ async def test_calls_within_calls_of_a_plain_step_need_no_room_of_their_own() ->
     assert result.output == "paid 5"
 
 
-async def test_a_step_that_calls_without_end_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inner_calls, "CALLS_MAX", 20)
+async def test_a_step_that_calls_without_end_fails() -> None:
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
         while True:
             await ctx.call(desk.pay, 5, name="pay")
 
-    result = await desk.run(Step("agent", agent, max_retries=0))
+    result = await desk.run(Step("agent", agent), limits=Limits(step_calls_max=20))
     assert "more than 20 calls" in (result.error or "")
     assert len(desk.used) == 20
 

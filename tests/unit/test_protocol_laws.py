@@ -302,6 +302,6 @@ def test_an_answer_does_not_resume_a_run_that_waits_for_an_operator(wait: Wait) 
     run.machine.persist(RunParked.on([wait], run.now))
     run.answers_question("pay?", "yes", "a1")
     state = fold(RUN, run.log)
-    assert (state.parked, state.answers) == ((wait,), {b"pay?": "yes"})
+    assert (state.parked, state.journals[0].answers) == ((wait,), {b"pay?": "yes"})
     run.claim()
     assert run.commits("paid").machine.state.finished is not None

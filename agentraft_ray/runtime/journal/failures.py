@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -92,8 +93,19 @@ def _describe(error: BaseException, depth: int) -> dict[str, Any]:
         "attributes": {name: value for name, value in attributes.items() if value is not None and _is_plain(value)},
         "unset": [name for name, value in vars(error).items() if value is None],
         "members": [_describe(member, depth - 1) for member in getattr(error, "exceptions", ())] if is_group else [],
+        "validation": _validation_details(error) if _is_validation_error(type(error)) else None,
         "cause": _describe(error.__cause__, depth - 1) if depth and isinstance(error.__cause__, Exception) else None,
     }
+
+
+def _is_validation_error(kind: type) -> bool:
+    """Return True for pydantic's ValidationError, which keeps its state in an extension module."""
+    return any(base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core") for base in kind.__mro__)
+
+
+def _validation_details(error: Any) -> tuple[str, list[tuple[Any, ...]]]:
+    details = [(one["type"], one["msg"], one["loc"], one["input"] if _is_plain(one["input"]) else None) for one in error.errors()]
+    return error.title, details
 
 
 def _is_plain(value: Any) -> bool:
@@ -127,6 +139,11 @@ def _rebuild(record: dict[str, Any]) -> Exception:
 def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
     if issubclass(kind, ExceptionGroup):
         return ExceptionGroup.__new__(kind, record["args"][0], [_rebuild(member) for member in record["members"]])
+    if _is_validation_error(kind):
+        title, details = record["validation"]
+        custom = sys.modules["pydantic_core"].PydanticCustomError  # it is loaded, since `kind` is
+        lines = [{"type": custom(name, message), "loc": loc, "input": value} for name, message, loc, value in details]
+        return cast("Exception", cast("Any", kind).from_exception_data(title, lines))
     builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(kind)  # type: ignore[call-overload]
     error.args = tuple(record["args"])

@@ -1,0 +1,113 @@
+"""A child run that waits suspends its parent, and a command to the child wakes the parent."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task
+from agentraft_ray.ledger import Ledger
+from tests.runtime.journal.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
+
+
+async def buy(ctx: StepContext) -> str:
+    return f"bought {await ctx.ask(f'{ctx.task.goal}?')}"
+
+
+PURCHASE = Pipeline([buy], "purchase")
+
+
+async def furnish(ctx: StepContext) -> str:
+    return await ctx.run(PURCHASE, Task("Which desk"))
+
+
+async def waiting_child(coordinator: Coordinator) -> str:
+    """Wait until the parent is suspended, and return the id of the innermost child that it reports."""
+    async with asyncio.timeout(60):
+        while not (result := await coordinator.result(TASK.id)).is_parked:
+            await asyncio.sleep(0.01)
+    return str(re.findall(r"child run (\S+):", result.waiting_for[0])[-1])
+
+
+async def test_parent_reports_and_forwards_the_question() -> None:
+    async with coordinator_for(Step("furnish", furnish, max_retries=0)) as coordinator:
+        result = await coordinator.run(TASK)
+        assert re.fullmatch(r"answer:furnish: child run r\.1\.\w+: buy: Which desk\?", result.waiting_for[0])
+        await coordinator.answer(TASK.id, "oak")
+        assert (await coordinator.resume(TASK.id)).output == "bought oak"
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_answer_to_the_child_wakes_the_parent(depth: int) -> None:
+    store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
+    async with coordinator_for(furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")), store=store) as coordinator:
+        handle = await coordinator.submit(TASK)
+        await Ledger(store).answer(await waiting_child(coordinator), "oak")
+        assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
+
+
+async def test_approval_of_the_child_wakes_the_parent() -> None:
+    store, child = InMemoryCheckpointStore(), Pipeline([Step("write", lambda ctx: "the letter", needs_approval=True)])
+    async with coordinator_for(lambda ctx: ctx.run(child, Task("Write")), store=store) as coordinator:
+        handle = await coordinator.submit(TASK)
+        await Ledger(store).approve(await waiting_child(coordinator), "write")
+        assert (await asyncio.wait_for(handle.result(), 60)).output == "the letter"
+
+
+async def test_cancelled_child_fails_the_waiting_call() -> None:
+    store = InMemoryCheckpointStore()
+    async with coordinator_for(furnish, store=store, max_retries=0) as coordinator:
+        handle = await coordinator.submit(TASK)
+        await Ledger(store).cancel(await waiting_child(coordinator), by="ann")
+        assert "cancelled by ann" in ((await asyncio.wait_for(handle.result(), 60)).error or "")
+
+
+async def test_cancelled_parent_cancels_and_retries_its_waiting_child() -> None:
+    store = InMemoryCheckpointStore()
+    async with coordinator_for(furnish, store=store, max_retries=0) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.cancel(TASK.id)
+        assert [row.outcome for row in store.table.runs.values()] == ["cancelled", "cancelled"]
+        assert "Which desk?" in (await coordinator.retry(TASK.id)).waiting_for[0]
+
+
+async def test_default_answer_of_the_child_resumes_the_parent() -> None:
+    child = Pipeline([lambda ctx: ctx.ask("Which desk?", default="any desk", within_s=0.3)])
+    async with coordinator_for(lambda ctx: ctx.run(child, Task("Buy"))) as coordinator:
+        handle = await coordinator.submit(TASK)
+        assert (await asyncio.wait_for(handle.result(), 60)).output == "any desk"
+
+
+async def test_several_waiting_children() -> None:
+    async def step(ctx: StepContext) -> list[str]:
+        return list(await asyncio.gather(*(ctx.run(PURCHASE, Task(goal)) for goal in ("Which desk", "Which lamp"))))
+
+    async with coordinator_for(step) as coordinator:
+        assert len((await coordinator.run(TASK)).waiting_for) == 2
+        with pytest.raises(AgentRaftError, match="several child runs"):
+            await coordinator.answer(TASK.id, "oak")
+        await coordinator.answer(TASK.id, "brass", question="Which lamp?")
+        assert len((await coordinator.resume(TASK.id)).waiting_for) == 1
+        await coordinator.answer(TASK.id, "oak")
+        assert (await coordinator.resume(TASK.id)).output == ["bought oak", "bought brass"]
+
+
+async def test_parent_without_reviewers_fails_when_its_child_asks() -> None:
+    result = await run_with_answers(coordinator_for(furnish, undecided="fail"))
+    assert result.error_kind == "OutputUndecided"
+
+
+async def test_pipelines_with_one_name_are_different_children() -> None:
+    def cheap(ctx: StepContext) -> str:
+        return "about 100"
+
+    def thorough(ctx: StepContext) -> str:
+        return "exactly 104"
+
+    async def step(ctx: StepContext) -> str:
+        count = await ctx.run(Pipeline([Step("count", thorough if ctx.hint else cheap)]), Task("Count the desks"))
+        return count if ctx.hint else f"draft: {count}"
+
+    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "exactly 104"
