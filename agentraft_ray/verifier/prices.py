@@ -64,7 +64,7 @@ class ModelUsage:
 
 def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
     """Return a copy of a user's price table. Raises InvalidConfig if the table is invalid."""
-    example = "Write prices={'gpt-4o-mini': Price(input=0.15, output=0.60)}."
+    example = "Write prices={'my-model': Price(input=0.15, output=0.60)}."
     if prices is not None and not isinstance(prices, Mapping):
         raise InvalidConfig(f"prices must be a mapping from model names to Price, got {type(prices).__name__}. {example}")
     for name, price in (prices or {}).items():
@@ -129,7 +129,7 @@ def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
         return {"provider_id": usage.provider}
     if _BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
         return {"provider_id": "aws"}
-    return {"provider_id": "litellm"} if "/" in model else {}  # this pseudo-provider reads names such as "openai/gpt-5"
+    return {"provider_id": "litellm"} if "/" in model else {}  # this pseudo-provider reads names such as "provider/model"
 
 
 def _has_tier(found: Any, tier: str) -> bool:

@@ -11,7 +11,7 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers import PROVIDERS
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier.prices import usd_of
+from agentraft_ray.verifier.prices import ModelUsage, usd_of
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs" / "providers"
@@ -42,8 +42,8 @@ def prices_table() -> str:
     """The table of docs/providers/index.md, from the table of models and the list prices."""
     lines = ["| default model | dollars per million tokens, in / out | a thousand such verdicts |", "|---|---|---|"]
     for provider, model in DEFAULT_MODELS.items():
-        price_in, price_out = (usd_of({}, provider, model, *tokens) for tokens in ((1_000, 0), (0, 1_000)))
-        whole = usd_of({}, provider, model, TOKENS_IN, TOKENS_OUT)
+        price_in, price_out = (usd_of(ModelUsage(provider, model, *tokens)) for tokens in ((1_000, 0), (0, 1_000)))
+        whole = usd_of(ModelUsage(provider, model, TOKENS_IN, TOKENS_OUT))
         assert price_in is not None
         assert price_out is not None
         assert whole is not None
