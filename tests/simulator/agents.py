@@ -1,25 +1,27 @@
-"""Steps that call through their context: each call is recorded before the next one, effects happen once, people answer questions.
+"""A model of steps that use their journal: calls, nested calls, effects, questions and child runs.
 
-One world in four has them, and in half of those they also begin other runs and wait for them. In some of the others they make equal
-calls in parallel. They draw from a generator of their own, so that all other worlds stay what they are.
+One world in four has such steps, and half of those start child runs. The model only exchanges the journal's messages with the machine;
+`tests.simulator.replay` runs the real journal.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
 from agentraft_ray.identity import digest
-from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, RunStep, StepAsked, StepCalled
-from agentraft_ray.protocol.records import CallRecorded, Question, RunAdmitted, decode_record
+from agentraft_ray.protocol.journal import SEGMENT_BYTES
+from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, RunStep, StepAsked, StepCalled
+from agentraft_ray.protocol.records import CallRecorded, CallStage, ErrorInfo, Question, RunAdmitted, Wait, decode_record
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.runtime import forking
 from agentraft_ray.taxonomy import Cost
-from tests.simulator.tally import Execution, Violation
+from tests.simulator.tally import EffectInFlight, Execution, Violation
 
 if TYPE_CHECKING:
     from tests.simulator.host import Host
@@ -28,23 +30,23 @@ if TYPE_CHECKING:
 __all__ = ["ANSWERS", "Agent", "Agents"]
 
 ANSWERS = ("yes", "no", "later")
-_TELLS_AGAIN_S = 9.0
-_LOOKS_AGAIN_S = 1.0
+_RESEND_S = 9.0
+_POLL_S = 1.0
+_CHILD_DUE_S = 15.0
 _EQUAL = b"one of several equal calls"
 
 
 class Act(NamedTuple):
-    """One call of a step; `id` as in its record. A `keyed` effect may be repeated, because its service knows it again. The `id` of a run
-    that it begins is that run's."""
+    """One entry of a step's journal. The `id` of a child run is its run id. A `keyed` effect is safe to repeat."""
 
     kind: str  # call, effect, question, run
     id: bytes
-    keyed: bool
-    is_over: bool = False  # and only its record is waited for
+    path: bytes
+    keyed: bool = False
 
 
 class Agents:
-    """All steps of one world that call."""
+    """The shared state of all steps of one world that use their journal."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -52,30 +54,30 @@ class Agents:
         self.have_children = world.seed % 8 == 7
         self.call_in_parallel = world.seed % 16 == 3
         self.happened: Counter[tuple[str, bytes]] = Counter()  # effects, by run and id
-        self.waiting: dict[int, tuple[Agent, Act]] = {}
+        self.waiting: dict[int, Callable[[CallAcknowledged], None]] = {}
         self.told = 0
 
     def acts(self, run: str, command: RunStep) -> list[Act]:
-        """What the step calls: the same at every attempt. Steps that vote make no effects, and some pipelines have no people."""
-        if not self.are_there:
-            return []
+        """Return the step's entries in the order in which they end. They are the same in every attempt."""
         rng = Random(f"{self.world.seed} {run} {command.step}")
         log = self.world.checkers.logs[run]
         people = ("question",) if log.plan.policies.undecided == "ask" else ()
-        others = ("run",) if self.have_children and "." not in run else ()  # and those begin none
+        others = ("run",) if self.have_children and "." not in run else ()  # children start no runs
         kinds = ("call",) if log.spec(command.step).ahead_by else ("call", "call", "effect", *people, *others)
-        drawn = [(rng.choice(kinds), rng.random() < 0.5) for _ in range(rng.choice((0, 1, 2, 4)))]
-        names = [
-            f"{run}.{command.step}.{place}" if kind == "run" else f"{kind} {command.step}.{command.sample}.{place}"
-            for place, (kind, _) in enumerate(drawn)
-        ]
-        return [Act(kind, name.encode(), keyed) for name, (kind, keyed) in zip(names, drawn, strict=True)]
+        acts = []
+        for place in range(rng.choice((0, 1, 2, 4))):
+            kind, keyed = rng.choice(kinds), rng.random() < 0.5
+            name = (f"{run}.{command.step}.{place}" if kind == "run" else f"{kind} {command.step}.{command.sample}.{place}").encode()
+            outer = _segment(b"around " + name) if rng.random() < 0.25 else b""
+            acts.append(Act(kind, name, outer + _segment(name), keyed))
+            if outer:
+                acts.append(Act("call", b"around " + name, outer))
+        return acts
 
     def acknowledged(self, command: CallAcknowledged) -> None:
-        """The owner of a run says that a call is in its log."""
+        """Pass the owner's reply on to the step."""
         if command.number in self.waiting:
-            agent, act = self.waiting.pop(command.number)
-            self.world.after(self.world.delay(), agent.answered, act, command)
+            self.world.after(self.world.delay(), self.waiting.pop(command.number), command)
 
     def check_forks(self, run: str, stored: list[bytes]) -> None:
         """A fork at a step that made an effect knows every effect of the run, so that it repeats none."""
@@ -95,7 +97,7 @@ class Agents:
 
 
 class Agent:
-    """One execution of a step that calls. When all is done, `finish` says what the step returns."""
+    """One execution of a step. Like the real journal, it has one message in flight at a time."""
 
     def __init__(self, world: World, host: Host, run: str, command: RunStep, new: Execution) -> None:
         self.world = world
@@ -103,115 +105,210 @@ class Agent:
         self.run = run
         self.command = command
         self.new = new
-        self.acts = world.agents.acts(run, command)
-        self.recorded = dict(command.recorded)
-        self.under_way: set[bytes] = set()  # calls whose records it waits for
+        self.sequence = 0
+        entries = (command.replay or Replay()).entries
+        replayed = {entry.path for entry in entries}
+        acts = world.agents.acts(run, command)
+        self.acts = [act for act in acts if act.path not in replayed and act.path[:SEGMENT_BYTES] not in replayed]
+        self.is_unfinished = False  # it has ended, but its effect has not
+        if self.is_current:
+            self._check_replay([(entry.path, entry.position) for entry in entries], {act.path for act in acts})
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether the step is still running."""
+        return not self.is_unfinished and self.world.services.is_wanted(self.run, self.command.call)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the log still describes this attempt. A worker learns of the end of its attempt with a delay."""
+        log, command = self.world.checkers.logs[self.run], self.command
+        is_open = command.attempt not in log.closed.get(command.step, ()) and command.lineage == log.lineage[command.step]
+        return is_open and log.owner == command.call.token and not log.rewinds
 
     def go_on(self) -> None:
-        """Make the next call, unless its result is recorded."""
+        """Make the next call that is not replayed, or return."""
         world = self.world
-        while self.acts and self.acts[0].id in self.recorded:
-            self._take_back(self.acts.pop(0).id)
         if not self.acts:
             world.after(world.rng.uniform(0.05, 3.0), world.services._finish, self.host, self.run, self.command, self.new)
             return
-        act = self.acts[0]
+        act = self.acts.pop(0)
         if act.kind == "call":
-            calls = [one for one in self.acts if one.kind == "call" and one.id not in self.recorded]
-            calls = calls if world.agents.call_in_parallel else [act]
-            world.seen["equal calls in parallel"] += len(calls) > 1
-            self.under_way = {one.id for one in calls}
-            for one in calls:
-                self._call(one)
+            self._call(act)
+        elif act.kind == "question":
+            self._ask(act, partial(self._receive_answer, act))
         else:
-            self._tell(act, "began")
+            self._begin(act)
 
-    def answered(self, act: Act, acknowledged: CallAcknowledged) -> None:
-        """The call is in the log."""
+    # --- calls and questions -------------------------------------------------------------------------------------------------
+
+    def _check_replay(self, entries: list[tuple[bytes, int]], own_paths: set[bytes]) -> None:
+        journal = self.world.checkers.logs[self.run].journal(self.command.step)
+        expected = journal.outermost()
+        if self.command.sample or self.world.checkers.logs[self.run].spec(self.command.step).ahead_by:  # other samples record meanwhile
+            entries, expected = ([one for one in found if one[0] in own_paths] for found in (entries, expected))
+        if entries != expected:
+            positions = [[position for _, position in found] for found in (entries, expected)]
+            raise Violation("a step replays its journal in log order", f"{self.run}: got records {positions[0]}, not {positions[1]}")
+        self.world.seen["call given back"] += len(entries)
+        self.world.seen["replay after a rewind"] += bool(entries) and journal.is_rewound
+
+    def _call(self, first: Act) -> None:
+        world, acts = self.world, [first]
+        while world.agents.call_in_parallel and self.acts and self.acts[0].kind == "call":
+            acts.append(self.acts.pop(0))
+        world.seen["equal calls in parallel"] += len(acts) > 1
+        world.seen["inner call"] += len(acts)
+        error = ErrorInfo("CallFailed", "it broke") if len(acts) == 1 and world.rng.random() < world.faults.step_raises / 2 else None
+        made = [self._event(act, "ended", b"the result of " + act.id, is_delivered=True, error=error) for act in acts]
+        self._request(made, partial(self._receive, acts, error))
+
+    def _receive(self, acts: list[Act], error: ErrorInfo | None, _: CallAcknowledged) -> None:
+        outcomes = self.world.checkers.logs[self.run].journal(self.command.step).outcomes
+        if self.is_current and any(act.path not in outcomes for act in acts):
+            raise Violation("a call is recorded before the step sees it", f"{self.run}: {acts}")
+        if error is None:
+            self.go_on()
+        else:
+            self._raise(acts[0].path)
+
+    def _raise(self, *causes: bytes) -> None:
         services = self.world.services
-        if not services.is_wanted(self.run, self.command.call):
-            return  # it was cancelled meanwhile
-        if act.kind == "effect" and not acknowledged.is_over and not act.is_over:
-            if act.keyed or acknowledged.position < 0:
-                self._happen(act)
-            else:  # people find out that it happened
-                self._end(act)
-        elif act.kind == "run" and not acknowledged.is_over and not act.is_over:
-            self.world.begin(act.id.decode())
-            self._wait_for(act)
-        elif act.kind == "question" and acknowledged.answer is None:
-            self.new.is_away = self.new.has_asked = True  # it is no attempt of its own
-            services.post(self.host, self.run, StepAsked(self.command.call, Cost(self.new.tokens)))
+        services.post(self.host, self.run, replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes))
+
+    def _ask(self, act: Act, then: Callable[[str], None]) -> None:
+        question = Question(f"{act.id!r}?", ANSWERS)
+        self._request([replace(self._event(act, "began", question=question), path=b"")], partial(self._asked, act, then))
+
+    def _asked(self, act: Act, then: Callable[[str], None], reply: CallAcknowledged) -> None:
+        if reply.answer is None:
+            self._suspend()
+            return
+        log = self.world.checkers.logs[self.run]
+        answers = [log.journal(self.command.step).answers.get(act.id)] if self.is_current else log.answers.get(act.id, [])
+        if not log.rewinds and reply.answer not in answers:
+            raise Violation("the first answer counts", f"{self.run}: {act.id!r} was answered {answers}, not {reply.answer}")
+        self.world.seen["question asked again"] += len(log.answers.get(act.id, ())) > 1
+        then(reply.answer)
+
+    def _receive_answer(self, act: Act, answer: str) -> None:
+        self._deliver(act, "ended", answer.encode())
+
+    def _suspend(self, children: tuple[Wait, ...] = (), due: float | None = None) -> None:
+        self.new.is_away = self.new.has_asked = True  # a suspension does not use up an attempt
+        self.world.services.post(self.host, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due))
+
+    # --- effects and child runs ----------------------------------------------------------------------------------------------
+
+    def _begin(self, act: Act, restarts: int = -1) -> None:
+        if self.is_wanted:
+            self._request([self._event(act, "began", restarts=restarts)], partial(self._begun, act, self.host.now))
+
+    def _begun(self, act: Act, asked_at: float, reply: CallAcknowledged) -> None:
+        world, log = self.world, self.world.checkers.logs[self.run]
+        if act.kind == "effect":
+            world.seen["effect after a rollback"] += self.command.lineage > 0
+            world.seen["effect after a rejection"] += log.rejections[self.command.step, self.command.lineage] > 0
+        if reply.position < 0:
+            self._perform(act, asked_at) if act.kind == "effect" else self._await_child(act)
+        elif reply.is_over:
+            self._deliver(act, "reused", b"done")
+        elif reply.is_running:
+            world.seen["effect of an earlier attempt awaited"] += 1
+            world.after(_POLL_S, self._begin, act)
+        elif act.keyed or act.kind == "run":
+            self._begin(act, reply.position)
         else:
-            log = self.world.checkers.logs[self.run]
-            if act.kind == "question" and not log.rewinds and log.answers.get(act.id) != acknowledged.answer:
-                raise Violation(
-                    "the first answer counts", f"{self.run}: {act.id!r} was answered {log.answers.get(act.id)}, not {acknowledged.answer}"
-                )
-            is_closed = self.new.attempt in log.closed.get(self.command.step, ())  # and its worker has not heard of that yet
-            is_current = log.owner == self.command.call.token and not log.rewinds and not is_closed
-            if act.kind == "call" and is_current and act.id not in log.calls.get(self.command.step, ()):
-                raise Violation("a call is recorded before the step sees it", f"{self.run}: {act.id!r}")
-            if act.kind == "effect" and not act.is_over:
-                self.world.seen["effect after a rollback"] += self.command.lineage > 0
-                self.world.seen["effect after a rejection"] += log.rejections[self.command.step, self.command.lineage] > 0
-            self.acts = [one for one in self.acts if one.id != act.id]
-            self.under_way.discard(act.id)
-            if not self.under_way:
-                self.go_on()
+            self._check_is_lost(act)
+            world.seen["effect of unknown outcome"] += 1
+            self._ask(Act("question", b"%s %d" % (act.id, reply.position), b""), partial(self._resolve, act, reply.position))
 
-    def _call(self, act: Act) -> None:
-        log, world = self.world.checkers.logs[self.run], self.world
-        if log.owner == self.command.call.token and act.id in log.calls.get(self.command.step, ()) and not log.rewinds:
-            raise Violation("a recorded call is not made again", f"{self.run}: {act.id!r}")
-        world.seen["inner call"] += 1
-        self._tell(act, "ended", b"the answer to " + act.id)
+    def _check_is_lost(self, act: Act) -> None:
+        effect = self.world.tally.effects.get((self.run, act.id))
+        is_own = effect is not None and self.is_current and effect.token == self.command.call.token
+        if effect is not None and is_own and (effect.is_reported or effect.is_awaited(self.host.now)):
+            raise Violation("an effect in flight is awaited and recorded", f"{self.run}: a human is asked about {act.id!r}")
 
-    def _happen(self, act: Act) -> None:
+    def _resolve(self, act: Act, position: int, answer: str) -> None:
+        if answer == "no":
+            self.world.agents.happened[self.run, act.id] = 0
+            self._begin(act, position)
+        else:
+            self._deliver(act, "ended", b"done")
+
+    def _perform(self, act: Act, asked_at: float) -> None:
         world, happened = self.world, self.world.agents.happened
+        if not world.healed and world.rng.random() < 2 * world.faults.service_away:
+            world.seen["effect not sent"] += 1
+            self._request([self._event(act, "void")], lambda _: self._begin(act))
+            return
         happened[self.run, act.id] += 1
         world.seen["effect"] += 1
         if happened[self.run, act.id] > 1 and not act.keyed and not world.checkers.logs[self.run].rewinds:
             raise Violation("an effect happens once", f"{self.run}: {act.id!r}")
-        self._end(act)
-
-    def _wait_for(self, act: Act) -> None:
-        """Another run continues, on whatever coordinator."""
-        world = self.world
-        if not world.services.is_wanted(self.run, self.command.call):
+        if world.chance("worker_lost"):
+            world.tally.effects.pop((self.run, act.id), None)
+            world.services.lose(self.host, self.run, self.command.call)
             return
-        finished = world.checkers.logs[act.id.decode()].finished
-        if finished is None:
-            world.after(_LOOKS_AGAIN_S, self._wait_for, act)
+        effect = world.tally.effects[self.run, act.id] = EffectInFlight(self.command.call.token, asked_at)
+        world.after(world.rng.uniform(0.05, 45.0 if world.chance("never_returns") else 3.0), self._performed, act, effect)
+        if world.chance("step_raises"):  # a parallel call has failed
+            self.is_unfinished = True
+            self._raise()
+
+    def _performed(self, act: Act, effect: EffectInFlight) -> None:
+        effect.is_running = False
+        if self.is_wanted:
+            self._deliver(act, "ended", b"done")
+            return
+        self.world.seen["effect outlives its attempt"] += 1
+        effect.is_reported = effect.is_in_time(self.host.now) and not self.host.is_paused
+        self.host.now_or_later(None, partial(self.host.receive, self.run, self._message([self._event(act, "ended", b"done")])))
+
+    def _await_child(self, act: Act) -> None:
+        """Wait for a child run, which any coordinator may own. If it waits, the step is suspended."""
+        world, child = self.world, act.id.decode()
+        if not self.is_wanted:
+            return
+        world.begin(child)
+        log = world.checkers.logs[child]
+        if log.finished is not None:
+            world.seen[f"child {log.finished.outcome}"] += 1
+            error = None if log.finished.outcome == "succeeded" else ErrorInfo("CallFailed", "the child failed")
+            self._deliver(act, "void" if error else "ended", b"done", error)
+        elif log.parked and all(wait.kind != "drained" for wait in log.parked) and not world.store.table.runs[child].inbox:
+            world.seen["child suspends its parent"] += 1
+            needs_command = all(wait.kind in ("answer", "approval") for wait in log.parked)
+            self._suspend(log.parked, None if needs_command else self.host.now + _CHILD_DUE_S)
         else:
-            world.seen[f"child {finished.outcome}"] += 1
-            self._end(act, "ended" if finished.outcome == "succeeded" else "void")
+            world.after(_POLL_S, self._await_child, act)
 
-    def _end(self, act: Act, stage: str = "ended") -> None:
-        self._tell(act._replace(is_over=True), stage, b"done" if stage == "ended" else None)
+    # --- messages ------------------------------------------------------------------------------------------------------------
 
-    def _take_back(self, name: bytes) -> None:
-        """What the log has of a call is given to the step, and it must be of this work."""
-        log = self.world.checkers.logs[self.run]
-        stored = self.world.store.read(self.run, self.recorded[name], 1)
-        record = decode_record(stored[0]) if stored else None
-        if log.rewinds or log.owner != self.command.call.token:
-            return
-        if not isinstance(record, CallRecorded) or record.id != name or name not in log.calls.get(self.command.step, ()):
-            raise Violation("recorded calls are of the present work", f"{self.run}: {name!r} is {record}")
-        self.world.seen["call given back"] += 1
+    def _deliver(self, act: Act, stage: CallStage, data: bytes, error: ErrorInfo | None = None) -> None:
+        self._request([self._event(act, stage, data, is_delivered=True, error=error)], partial(self._receive, [act], None))
 
-    def _tell(self, act: Act, stage: str, data: bytes | None = None) -> None:
-        agents = self.world.agents
-        agents.told += 1
-        agents.waiting[agents.told] = self, act
-        question = Question(f"{act.id!r}?", ANSWERS) if act.kind == "question" else None
-        what = _EQUAL if act.kind == "call" and agents.call_in_parallel else act.id
-        made = InnerCall(act.id, act.kind, stage, what.decode(), digest(what), data, question=question)  # type: ignore[arg-type]
-        self._send(StepCalled(self.command.call, agents.told, (made,)))
+    def _event(self, act: Act, stage: CallStage, data: bytes | None = None, **fields: Any) -> InnerCall:
+        name = _EQUAL if act.kind == "call" and self.world.agents.call_in_parallel else act.id
+        kind: Any = act.kind
+        return InnerCall(b"" if kind == "call" else act.id, kind, stage, name.decode(), digest(name), data, path=act.path, **fields)
+
+    def _message(self, made: list[InnerCall]) -> StepCalled:
+        self.world.agents.told += 1
+        self.sequence += 1
+        return StepCalled(self.command.call, self.world.agents.told, tuple(made), sequence=self.sequence)
+
+    def _request(self, made: list[InnerCall], then: Callable[[CallAcknowledged], None]) -> None:
+        event = self._message(made)
+        self.world.agents.waiting[event.number] = lambda reply: then(reply) if self.is_wanted and not reply.is_abandoned else None
+        self._send(event)
 
     def _send(self, event: StepCalled) -> None:
-        """Until there is an answer: the message and the answer may be lost with a coordinator, and the step with them."""
-        if event.number in self.world.agents.waiting and self.world.services.is_wanted(self.run, self.command.call):
+        """Send a message until it is acknowledged or the step is cancelled."""
+        if event.number in self.world.agents.waiting and self.is_wanted:
             self.world.services.post(self.host, self.run, event)
-            self.world.after(_TELLS_AGAIN_S, partial(self._send, event))
+            self.world.after(_RESEND_S, self._send, event)
+
+
+def _segment(name: bytes) -> bytes:
+    return digest(name)[:SEGMENT_BYTES]

@@ -341,7 +341,8 @@ class Host:
             return
         state = machine.state
         stuck = state.parked is not None and all(wait.kind in _STUCK for wait in state.parked)
-        if state.finished is not None or owned.draining or (machine.idle and stuck and machine.wake_at is None):
+        is_drained = owned.draining and not machine.running_effects
+        if state.finished is not None or is_drained or (machine.idle and stuck and machine.wake_at is None):
             self.drop(owned)
             return
         wake_at = machine.wake_at

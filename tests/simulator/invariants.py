@@ -11,6 +11,7 @@ from typing import Any, get_args
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallRecorded,
     Certificate,
     CommandTaken,
     CostBooked,
@@ -164,7 +165,7 @@ def command_was_given(log: LogModel, record: Record, tally: Tally) -> str | None
     taken = (record.kind, record.step, record.lineage, record.output, record.by)
     if taken != (given.kind, given.step, given.lineage, given.output, given.by):
         return f"command {record.id} was given as {given} and taken as {record}"
-    if record.applied and record.kind not in {"answer", "approve", "deny", "cancel"}:
+    if record.applied and record.kind not in {"answer", "approve", "deny", "cancel", "wake"}:
         return f"a command of kind {record.kind!r} had an effect"
     return None
 
@@ -224,6 +225,22 @@ def ends_after_its_children(log: LogModel, record: Record, tally: Tally) -> str 
         return None
     told = {run for (run, _), one in tally.commands.items() if one.kind == "cancel"}
     return f"the run ends, and nobody has told {sorted(log.children - told)}" if log.children - told else None
+
+
+def effects_are_awaited(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """A run neither ends nor is released before its effects in flight are recorded, or their grace period is over."""
+    if not isinstance(record, RunFinished | RunParked):
+        return None
+    own = {name: effect for (run, name), effect in tally.effects.items() if run == log.run and effect.token == log.owner}
+    running = [name for name, effect in own.items() if effect.is_awaited(record.at) or (effect.is_reported and name in log.open_effects)]
+    return f"{type(record).__name__} without the results of the effects {running}" if running else None
+
+
+def messages_count_once(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """A repeated message does not record an outcome again, and a recorded call is not made again."""
+    if not isinstance(record, CallRecorded) or not record.is_delivered:
+        return None
+    return f"{record.name!r} already has an outcome" if record.path in log.journal(record.step).outcomes else None
 
 
 def parked_on_the_outside(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -299,6 +316,8 @@ RECORD_LAWS: tuple[RecordLaw, ...] = (
     settled_is_known,
     end_is_true,
     ends_after_its_children,
+    effects_are_awaited,
+    messages_count_once,
     parked_on_the_outside,
 )
 

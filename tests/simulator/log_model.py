@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from agentraft_ray.identity import NO_OWNER, OwnerToken
+from agentraft_ray.protocol.journal import SEGMENT_BYTES
 from agentraft_ray.protocol.plan import PlanSpec, StepSpec
 from agentraft_ray.protocol.records import (
     AttemptFailed,
@@ -50,6 +51,36 @@ def digest_of(*parts: bytes) -> bytes:
     return hashlib.sha256(b"".join(len(part).to_bytes(8, "big") + part for part in parts)).digest()
 
 
+class JournalModel:
+    """The journal of one step. Paths have at most two segments."""
+
+    def __init__(self) -> None:
+        self.outcomes: dict[bytes, int] = {}  # path -> log position
+        self.effects: dict[bytes, int] = {}  # path -> log position, also for child runs and unfinished effects
+        self.answers: dict[bytes, str] = {}  # not received by the step yet
+        self.is_rewound = False
+
+    def take(self, record: CallRecorded, position: int) -> None:
+        if record.is_delivered:
+            self.outcomes[record.path] = position
+            self.answers.pop(record.id, None)
+        if record.stage == "void":
+            self.effects.pop(record.path, None)
+        elif record.kind in ("effect", "run") and (record.is_delivered or record.stage == "began"):
+            self.effects[record.path] = position
+
+    def rewind(self) -> None:
+        """Keep the outcomes up to the last effect, or up to the call that encloses it."""
+        last = max((max(position, self.outcomes.get(path[:SEGMENT_BYTES], -1)) for path, position in self.effects.items()), default=-1)
+        self.outcomes = {path: position for path, position in self.outcomes.items() if position <= last}
+        self.answers, self.is_rewound = {}, True
+
+    def outermost(self) -> list[tuple[bytes, int]]:
+        """Return the paths and positions of the outcomes to replay, in log order."""
+        found = [one for one in self.outcomes.items() if len(one[0]) == SEGMENT_BYTES or one[0][:SEGMENT_BYTES] not in self.outcomes]
+        return sorted(found, key=lambda one: one[1])
+
+
 class LogModel:
     """One run as its log tells it."""
 
@@ -75,10 +106,11 @@ class LogModel:
         self.approvals: set[tuple[int, int, bytes]] = set()
         self.proposals: dict[int, OutputProposed] = {}
         self.commands: set[str] = set()
-        self.calls: dict[int, set[bytes]] = {}  # step -> ids of the inner calls that it need not make again
+        self.journals: dict[int, JournalModel] = {}
         self.questions: dict[int, set[bytes]] = {}  # step -> ids of those that nobody has answered
-        self.answers: dict[bytes, str] = {}
+        self.answers: dict[bytes, list[str]] = {}  # question id -> its answer each time that it was asked
         self.children: set[str] = set()  # runs that its steps have begun and got no result of
+        self.open_effects: set[bytes] = set()  # ids of the effects whose latest record is their start
         self.cancelled = False
         self.parked: tuple[Wait, ...] | None = None
         self.parked_at = 0.0
@@ -97,6 +129,9 @@ class LogModel:
 
     def spec(self, step: int) -> StepSpec:
         return self.plan.block[step % len(self.plan.block)]
+
+    def journal(self, step: int) -> JournalModel:
+        return self.journals.setdefault(step, JournalModel())
 
     def inputs(self, step: int) -> bytes | None:
         """Digest of what the step works on now; None while a parent is missing."""
@@ -190,20 +225,21 @@ class LogModel:
                 self.started -= len(record.unmade)
             case OutputProposed():
                 self.proposals[record.step] = record
-            case CallRecorded(kind="run"):
-                self.children = self.children - {record.name} if record.stage == "ended" else self.children | {record.name}
-            case CallRecorded() if record.kind != "effect":
-                found = self.questions if record.kind == "question" else self.calls
-                found.setdefault(record.step, set()).add(record.id)
+            case CallRecorded():
+                self._called(record)
             case CallsForgotten():
-                self.calls[record.step] = self.calls.get(record.step, set()) - set(record.ids) if record.ids else set()
+                for path in record.paths:
+                    self.journal(record.step).outcomes.pop(path, None)
+                if record.rewinds:
+                    self.journal(record.step).rewind()
             case StepCommitted(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
+                self.journals.pop(certificate.step, None)
                 self.commits[certificate.step] = Commit(self.count, certificate.output, certificate.attempt, certificate.verifier)
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
                 self.accusers.add(certificate.step)
-                self.calls.pop(certificate.step, None)
+                self.journal(certificate.step).rewind()
                 self.rejections[certificate.step, certificate.lineage] += not record.is_free
                 self._judge(certificate.step, record)
             case AttemptFailed():
@@ -216,7 +252,7 @@ class LogModel:
                 gone = [step for step in fallen if step in self.commits or self.is_ready(step)]
                 self._judge(record.suspect, record)
                 for step in gone:
-                    self.calls.pop(step, None)
+                    self.journals.pop(step, None)
                     self.questions.pop(step, None)
                     self.lineage[step] += 1
                     self.commits.pop(step, None)
@@ -229,7 +265,8 @@ class LogModel:
                 self.cancelled = self.cancelled or (record.applied and record.kind == "cancel")
                 if record.applied and record.kind == "answer":
                     self.questions.get(record.step, set()).discard(record.output)
-                    self.answers.setdefault(record.output, record.note)
+                    self.answers.setdefault(record.output, []).append(record.note)
+                    self.journal(record.step).answers[record.output] = record.note
                 if record.applied and record.kind == "approve":
                     self.approvals.add((record.step, record.lineage, record.output))
             case RunFinished():
@@ -237,14 +274,25 @@ class LogModel:
             case RunReopened():
                 self._reopen(record)
 
+    def _called(self, record: CallRecorded) -> None:
+        if record.kind == "run":
+            self.children = self.children - {record.name} if record.stage in ("ended", "reused") else self.children | {record.name}
+        if record.kind == "effect":
+            self.open_effects = self.open_effects | {record.id} if record.stage == "began" else self.open_effects - {record.id}
+        if record.question is not None:
+            self.questions.setdefault(record.step, set()).add(record.id)
+        self.journal(record.step).take(record, self.count)
+
     def _reopen(self, record: RunReopened) -> None:
         self.finished, self.cancelled = None, False
         self.owner = OwnerToken(record.epoch, record.owner)
         self.tokens.append(self.owner)
         if record.budget is not None:
             self.plan = replace(self.plan, policies=replace(self.plan.policies, budget=record.budget))
+        if record.is_fresh:
+            self.journals, self.questions = {}, {}
         for step in record.steps:
-            self.calls.pop(step, None)
+            self.journal(step).rewind()
             self.questions.pop(step, None)
             self.proposals.pop(step, None)
             self.rejections[step, self.lineage[step]] = self.errors[step, self.lineage[step]] = 0

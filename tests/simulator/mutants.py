@@ -18,8 +18,9 @@ from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.identity import OwnerToken, digest
-from agentraft_ray.protocol import budget, speculation, transitions
+from agentraft_ray.protocol import budget, calls, speculation, transitions
 from agentraft_ray.protocol.attempt import Attempt, Phase, Speculation
+from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
     Call,
@@ -541,14 +542,55 @@ def forgets(*names: str) -> Make:
     return make
 
 
-def gives_rejected_work_back(rejected: Any) -> Any:
-    def applied(self: RunState, record: Any) -> None:
-        calls = self.calls.get(record.certificate.step)
-        rejected(self, record)
-        if calls:
-            self.calls[record.certificate.step] = calls
+def rewinds_everything(_: Any) -> Any:
+    return lambda self, position: self.outcomes.clear()
 
-    return applied
+
+def keeps_answers(add: Any) -> Any:
+    def add_but_keep(self: Journal, record: Any, position: int) -> None:
+        answers = dict(self.answers)
+        add(self, record, position)
+        self.answers = answers
+
+    return add_but_keep
+
+
+def rewinds_but_keeps_answers(rewind: Any) -> Any:
+    def rewind_outcomes(self: Journal, position: int) -> None:
+        answers = dict(self.answers)
+        rewind(self, position)
+        self.answers = answers
+
+    return rewind_outcomes
+
+
+def sorts_by_path(to_replay: Any) -> Any:
+    return lambda self: tuple(sorted(to_replay(self), key=lambda entry: entry.path))
+
+
+def ignores_the_sequence(called: Any) -> Any:
+    def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
+        if event.made[-1].kind == "call":
+            attempt.acknowledged.clear()
+        called(run, attempt, event)
+
+    return answer
+
+
+def stops_without_waiting(stop_work: Any) -> Any:
+    def stop(self: Run, *args: Any) -> None:
+        self.running_effects.clear()
+        stop_work(self, *args)
+
+    return stop
+
+
+def hides_running_effects(already_begun: Any) -> Any:
+    def known(*args: Any) -> Any:
+        reply = already_begun(*args)
+        return reply and msgspec.structs.replace(reply, is_running=False)
+
+    return known
 
 
 def begins_effects_anew(called: Any) -> Any:
@@ -568,8 +610,8 @@ def takes_equal_calls_for_one(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
         made = event.made[-1]
         if made.kind == "call":
-            first = seen.setdefault((run.state.run_id, attempt.step, made.name, made.arguments), made.id)
-            event = msgspec.structs.replace(event, made=(msgspec.structs.replace(made, id=first),))
+            first = seen.setdefault((run.state.run_id, attempt.step, made.name, made.arguments), made.path)
+            event = msgspec.structs.replace(event, made=(*event.made[:-1], msgspec.structs.replace(made, path=first)))
         called(run, attempt, event)
 
     return answer
@@ -578,8 +620,9 @@ def takes_equal_calls_for_one(called: Any) -> Any:
 def hears_the_last_answer(command: Any) -> Any:
     def applied(self: RunState, record: Any) -> None:
         command(self, record)
-        if record.kind == "answer" and record.output in self.answers:
-            self.answers[record.output] = record.note
+        journal = self.journals.get(record.step)
+        if record.kind == "answer" and journal is not None and record.output in journal.answers:
+            journal.answers[record.output] = record.note
 
     return applied
 
@@ -660,8 +703,16 @@ BUGS: dict[str, Bug] = {
     "speculation_verdicts_mixed_up": _bug((speculation, "note_verdicts", mixes_verdicts_up)),
     "speculation_without_verdict": _bug((transitions, "_promote", needs_no_verdict)),
     "speculation_settled_for_nothing": _bug((Run, "discard_speculation", settles_for_nothing)),
-    "calls_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("calls"))),
-    "rejected_work_given_back": _bug((_APPLY, AttemptRejected, gives_rejected_work_back)),
+    "calls_lost_with_their_owner": _bug((_APPLY, OwnerClaimed, forgets("journals"))),
+    "rejected_work_given_back": _bug((Journal, "rewind", always(None))),
+    "rewind_passes_the_last_effect": _bug((Journal, "rewind", rewinds_everything)),
+    "answer_outlives_a_rejection": _bug((Journal, "add", keeps_answers), (Journal, "rewind", rewinds_but_keeps_answers)),
+    "entries_out_of_order": _bug((Journal, "to_replay", sorts_by_path)),
+    "repeated_message_recorded_twice": _bug((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), ignores_the_sequence)),
+    "run_ends_before_its_effect": _bug((Run, "stop_work", stops_without_waiting)),
+    "late_result_dropped": _bug((calls, "called_late", always(None))),
+    "human_asked_about_a_running_effect": _bug((calls, "_already_begun", hides_running_effects)),
+    "parent_not_woken": _bug((transitions, "_take_wake", always(None))),
     "effects_undone_by_a_rejection": _bug((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": _bug((_APPLY, RolledBack, forgets("effects"))),
     "effects_undone_by_a_fork": _bug((forking, "_effects_behind", always([]))),

@@ -68,8 +68,10 @@ class Operators:
                     self._answer(log, step, log.lineage[step], question, is_question=True)
                     world.seen["answered twice"] += self._sent > sent + 1
                     world.seen["answered while cancelled"] += bool(is_cancelled) and self._sent > sent
+        if log.parked and log.children and world.checkers.failovers:  # a failover may have removed the child's wait
+            self._wake(log.run)
         for wait in log.parked or ():
-            if wait.kind == "approval" and wait.detail.endswith(" before it runs"):
+            if wait.kind == "approval" and wait.detail.endswith(" before it runs") and ": " not in wait.detail:  # not a child's
                 step = self._step(log, wait.detail.removesuffix(" before it runs"))
                 self._answer(log, step, log.lineage[step], b"")
         if log.parked is None:
@@ -104,9 +106,18 @@ class Operators:
 
     def cancel(self, run: str) -> None:
         """End a run, in the name of the one that has begun it."""
-        self._send(run, "cancel", -1, 0, b"")
+        self._push(run, "cancel", -1, 0, b"")
 
     def _send(self, run: str, kind: str, step: int, lineage: int, output: bytes, note: str = "") -> None:
+        self._push(run, kind, step, lineage, output, note)
+        if "." in run:
+            self._wake(run.partition(".")[0])
+
+    def _wake(self, run: str) -> None:
+        if run in self.world.store.table.runs:
+            self._push(run, "wake", -1, 0, b"")
+
+    def _push(self, run: str, kind: str, step: int, lineage: int, output: bytes, note: str = "") -> None:
         self._sent += 1
         command = CommandReceived(f"c{self._sent}", kind, step, lineage, output, "ann", note)
         self.world.tally.commands[run, command.id] = command
@@ -135,7 +146,7 @@ class Operators:
         budget = state.plan.policies.budget
         larger = None if budget is None or world.rng.random() < 0.5 else _doubled(budget)
         token = OwnerToken(state.token.epoch + 1, f"retry.{self._sent}")
-        record = RunReopened(token.epoch, token.owner, world.now, state.to_begin_anew(), larger, "ann")
+        record = RunReopened(token.epoch, token.owner, world.now, state.to_begin_anew(), larger, "ann", is_fresh=self._sent % 3 == 0)
         stored = encode_record(record)
         head = chain(state.head, stored)
         entry = AppendEntry(log.run, token, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)

@@ -11,7 +11,9 @@ from agentraft_ray.breaker import Permit
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.messages import CommandReceived
 
-__all__ = ["Execution", "Judgement", "Tally", "Violation"]
+__all__ = ["EffectInFlight", "Execution", "Judgement", "Tally", "Violation"]
+
+_GRACE_S = 30.0
 
 
 class Violation(AssertionError):
@@ -51,6 +53,24 @@ class Execution:
 
 
 @dataclass(slots=True)
+class EffectInFlight:
+    """The latest execution of an effect. `is_reported` is set if its owner received its result late, but within the grace period."""
+
+    token: OwnerToken
+    asked_at: float
+    is_running: bool = True
+    is_reported: bool = False
+
+    def is_in_time(self, now: float) -> bool:
+        """Return True if the grace period cannot have ended at `now`, by the owner's clock."""
+        return now < self.asked_at + _GRACE_S
+
+    def is_awaited(self, now: float) -> bool:
+        """Return True if the owner must still wait for the result."""
+        return self.is_running and self.is_in_time(now)
+
+
+@dataclass(slots=True)
 class Judgement:
     """One verdict that a verifier really gave. `lineage` is the step's lineage in the log when the owner asked, None for others."""
 
@@ -78,6 +98,7 @@ class Tally:
     judgements: dict[str, Judgement] = field(default_factory=dict)  # by the id that the verdict carries as its prompt
     commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)  # (run, command id) -> what a person sent
     permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
+    effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)  # by run and effect id
     probes: set[str] = field(default_factory=set)  # ids of attempts that tried whether a breaker may close
 
     def executed(self, run: str) -> list[Execution]:

@@ -12,19 +12,19 @@ SEEDS = range(3_000)  # `make sim` checks the laws on all of them, `make test` o
 # The first seeds that catch the bugs which few seeds catch; they are tried first. One that is out of date costs only time, and
 # `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
+    "late_result_dropped": 19,
     "late_owner_dispatches": 22,
     "approval_of_another_output": 22,
     "speculation_too_deep": 25,
     "rollback_lists_too_little": 30,
-    "children_lost_with_their_owner": 31,
+    "children_lost_with_their_owner": 71,
     "speculation_off_the_budget": 33,
     "speculation_settled_for_nothing": 41,
-    "speculation_of_a_retry": 47,
+    "speculation_of_a_retry": 136,
     "speculation_without_verdict": 56,
     "parked_for_ever": 57,
-    "effect_repeated_by_the_next_owner": 67,
     "reply_of_an_earlier_epoch": 68,
-    "named_time_not_heard": 75,
+    "named_time_not_heard": 95,
     "workers_without_end": 80,
     "owner_by_epoch_only": 86,
     "speculation_settled_too_early": 91,
@@ -33,6 +33,10 @@ CAUGHT_BY = {
     "speculation_on_another_answer": 136,
     "rollback_keeps_a_dependent": 142,
     "repeat_never_reaches_people": 234,
+    "timeouts_refunded": 182,
+    "rewind_passes_the_last_effect": 195,
+    "effects_undone_by_a_rejection": 211,
+    "effects_undone_by_a_rollback": 399,
     "rewind_unnoticed": 488,
 }
 

@@ -54,6 +54,8 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: li
     expected |= {f"error {name}" for name in ("BudgetExhausted", "MaxRetriesExceeded", "ApprovalDenied", "CircuitBreakerOpen")}
     expected |= {"call given back", "equal calls in parallel", "answered twice", "answered while cancelled"}
     expected |= {"effect after a rejection", "effect after a rollback", "fork after an effect"}
+    expected |= {"replay after a rewind", "question asked again", "child suspends its parent", "command wake", "effect not sent"}
+    expected |= {"effect outlives its attempt", "effect of an earlier attempt awaited", "effect of unknown outcome"}
     assert sorted(expected - (+seen).keys()) == []
 
 
@@ -76,6 +78,7 @@ def test_a_world_without_faults_finishes_every_run(monkeypatch: pytest.MonkeyPat
         world = World(seed)
         world.run()
         budgets = sum(world.seen[f"error {name}"] for name in ("BudgetExhausted", "MaxRetriesExceeded"))
+        budgets += world.seen["error OutputUndecided"] * world.agents.have_children  # a child asks, and its parent may not wait
         with_their_parents = world.seen["run cancelled"]
         assert world.seen["run succeeded"] + budgets + with_their_parents == len(world.scenarios)
         assert not with_their_parents or (budgets and world.agents.have_children)
