@@ -168,14 +168,15 @@ class Turn:
         run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
         return str(text)
 
-    async def model(self, name: str, request: Callable[[], Awaitable[T]]) -> T:
+    async def model(self, name: str, request: Callable[[], Awaitable[T]], *, waits_for_outage: bool = True) -> T:
         """Return the model's response, from the journal or from `request`.
 
-        `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage. Other
-        exceptions are recorded and then propagate with their own type.
+        `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage, unless
+        `waits_for_outage` is false because the agent has a fallback. Other exceptions are recorded and then propagate with their own type.
         """
+        spec = CallSpec(name=_label(name), fn=_as_async(request), waits_for_outage=waits_for_outage)
         try:
-            response: T = await self._invoke(self._scope.child(b"model"), CallSpec(name=_label(name), fn=_as_async(request)))
+            response: T = await self._invoke(self._scope.child(b"model"), spec)
         except BaseException:
             self._model_failures += 1
             raise

@@ -1,100 +1,182 @@
-"""PydanticAI: an `Agent` as a step. Every request to its model and every use of a tool is recorded."""
+"""A PydanticAI agent as a step. See `pydantic_ai_capability` for the one private extension point that the adapter uses."""
 
 from __future__ import annotations
 
-import asyncio
-from typing import Any
+import copy
+import inspect
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, TypeVar
 
-from pydantic import TypeAdapter
-from pydantic_ai import Agent
-from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.exceptions import (
-    ApprovalRequired,
-    CallDeferred,
-    ModelRetry,
-    SkipToolExecution,
-    ToolFailed,
-    ToolFailedError,
-    ToolRetryError,
-)
-from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse, ToolCallPart, ToolReturn, ToolReturnContent
-from pydantic_ai.models import ModelRequestContext
-from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDefinition
+from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
+from pydantic_ai.exceptions import RunCancelled, RunTimedOut, UsageLimitExceeded
+from pydantic_ai.messages import BinaryContent, ModelMessage, ModelMessagesTypeAdapter, UserContent
+from pydantic_ai.models import Model
+from pydantic_ai.output import OutputSpec, PendingModelResponse
+from pydantic_ai.settings import ModelSettings
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
+from pydantic_ai.usage import UsageLimits
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, prompt_of, recorded, running_step, step_function
+from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents.pydantic_ai_capability import Journaled, check_capability, install_sub_agent_hook
+from agentraft_ray.agents.pydantic_ai_outputs import annotation_of, possible_outputs
+from agentraft_ray.agents.state import AgentState
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.verifier.prompt import compact
 
 __all__ = ["pydantic_ai"]
 
-_RESPONSE: TypeAdapter[ModelResponse] = TypeAdapter(ModelResponse)
-_RETURNED: dict[str, TypeAdapter[Any]] = {"content": TypeAdapter(ToolReturnContent), "return": TypeAdapter(ToolReturn)}
+DepsT = TypeVar("DepsT")
+_Messages = Sequence[ModelMessage]
+_History = _Messages | Callable[[StepContext], _Messages | Awaitable[_Messages]]
 
 
-def pydantic_ai(agent: Agent[Any, Any], prompt: Prompt = prompt_of, **options: Any) -> StepFunction:
-    """A step that runs `agent`: ``Step("research", pydantic_ai(agent))``. Its output is that of the agent, in the type that it declares.
+def pydantic_ai(
+    agent: AbstractAgent[DepsT, Any],
+    prompt: Prompt | None = None,
+    *,
+    deps: DepsT | Callable[[StepContext], DepsT] | Callable[[], DepsT] | None = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    sub_agents: Sequence[AbstractAgent[Any, Any]] = (),
+    returns: Any = None,
+    message_history: _History | None = None,
+    output_type: OutputSpec[Any] | None = None,
+    instructions: str | Callable[..., str | Awaitable[str]] | Sequence[str | Callable[..., str | Awaitable[str]]] | None = None,
+    model: Model | str | None = None,
+    model_settings: ModelSettings | Callable[..., ModelSettings] | None = None,
+    usage_limits: UsageLimits | None = None,
+    retries: int | None = None,
+    metadata: dict[str, Any] | None = None,
+    toolsets: Sequence[AbstractToolset[DepsT]] = (),
+    capabilities: Sequence[AbstractCapability[DepsT]] = (),
+    event_stream_handler: EventStreamHandler[DepsT] | None = None,
+) -> StepFunction:
+    """Return a step function that runs a PydanticAI agent: ``Step("research", pydantic_ai(agent))``.
 
-    `prompt` makes the user's message of the step's context. `options` go to ``agent.run``, such as ``deps=`` or ``usage_limits=``. A tool
-    that requires approval waits for a person.
+    Model calls, tool calls (including those of toolsets and MCP servers), output functions and output validators are journaled, so an
+    interrupted step repeats none of them. So are the calls of any agent that a tool or a hook starts. A human is asked for approvals and
+    for the results of external tools. A response that was cut off is requested again.
+
+    The step fails without a retry if a usage limit is exceeded, a tool changes `deps` in a way that cannot be restored, or a tool calls
+    ``ctx.submit_output()`` or ``ctx.load_capability()``.
+
+    Args:
+        agent: The agent. It is not modified.
+        prompt: A function that builds the user prompt. The default has the task's goal, inputs and earlier outputs, with bytes as files.
+        deps: The dependencies. If tools change them, pass a factory that takes the step context or no argument. Tools then run one at a
+            time, and a replay restores their changes.
+        effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        sub_agents: The other agents whose tools appear in `effects` or `repeatable`. They are used only to check those names.
+        returns: The type of the step's output. The default is derived from the agent's output type.
+        message_history: The earlier conversation, or a sync or async function that loads it. Its result is journaled.
+        output_type: Passed to ``agent.run``, like all the following arguments.
+        instructions: Additional instructions.
+        model: The model, if not the agent's own.
+        model_settings: Additional model settings.
+        usage_limits: The limits for one attempt, including its replayed calls. PydanticAI's default is 50 requests.
+        retries: How often the model may correct a tool call or an output.
+        metadata: The metadata of the run.
+        toolsets: Additional toolsets.
+        capabilities: Additional capabilities.
+        event_stream_handler: A handler for events. It receives a response's events when that response is recorded, and again in a replay.
+
+    Raises:
+        InvalidConfig: `agent` is not an agent, a name in `effects` or `repeatable` is unknown, the output may be a `PendingModelResponse`,
+            or the agent uses stateless `OpenAICompaction`.
     """
+    if not isinstance(agent, AbstractAgent):
+        raise InvalidConfig(f"agent must be a PydanticAI Agent, got {type(agent).__name__}.")
+    output_spec = agent.output_type if output_type is None else output_type
+    if PendingModelResponse in possible_outputs(output_spec):
+        raise InvalidConfig("output_type must not include PendingModelResponse, because a step commits only finished outputs. Remove it.")
+    for capability in (agent.root_capability, *capabilities):
+        capability.apply(check_capability)
+    _check_tool_names({"effects": effects, "repeatable": repeatable}, _tool_names([agent, *sub_agents], toolsets, capabilities))
+    install_sub_agent_hook()
 
     async def run(ctx: StepContext) -> Any:
-        given = {"instructions": correction(ctx), "conversation_id": ctx.attempt_key} | options
-        settings = {"max_retries": 0} | options.get("model_settings", {})
-        capabilities = [*options.get("capabilities", ()), _Recorded()]
-        result = await agent.run(prompt(ctx), **given | {"model_settings": settings, "capabilities": capabilities})
+        state = AgentState.create(deps, ctx, "deps")
+        journaled = Journaled(AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable), state, output_spec)
+        try:
+            with journaled.covering_sub_agents():
+                history = await _load_history(message_history, ctx)
+                result = await agent.run(
+                    _user_prompt(prompt_parts(ctx) if prompt is None else prompt(ctx)),
+                    deps=state.value,
+                    message_history=history,
+                    conversation_id=None if history else ctx.attempt_key,
+                    output_type=output_type,
+                    instructions=instructions,
+                    model=model,
+                    model_settings=model_settings,
+                    usage_limits=usage_limits,
+                    retries=retries,
+                    metadata=copy.copy(metadata),
+                    toolsets=toolsets or None,
+                    capabilities=[*capabilities, journaled],
+                    event_stream_handler=event_stream_handler,
+                    infer_name=False,
+                )
+        except RunTimedOut:
+            raise
+        except (UsageLimitExceeded, RunCancelled) as error:
+            raise NonRetryableError(f"{type(error).__name__}: {error}") from error
         return result.output
 
-    output_type = agent.output_type
-    return step_function(run, f"the PydanticAI agent {agent.name or ''!r}", output_type if isinstance(output_type, type) else Any)
+    return step_function(run, f"the PydanticAI agent {agent.name or ''!r}", annotation_of(output_spec) if returns is None else returns)
 
 
-class _Recorded(AbstractCapability[Any]):  # type: ignore[misc]
-    """Sends what the agent does through the step that runs it."""
-
-    async def wrap_model_request(self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any) -> ModelResponse:
-        async def ask() -> Any:
-            response: ModelResponse = await handler(request_context)
-            used = response.usage
-            where = response.provider_name or "", response.model_name or ""
-            book(*where, used.input_tokens, used.output_tokens, used.cache_read_tokens, response.provider_url)
-            return _RESPONSE.dump_python(response, mode="json")
-
-        asked = request_context.model_request_parameters
-        instructions = [part.content for part in asked.instruction_parts or ()]
-        known_by = [_known_messages(request_context.messages), instructions, [tool.name for tool in asked.function_tools]]
-        return _RESPONSE.validate_python(await recorded(request_context.model.model_name, known_by, ask))
-
-    async def wrap_tool_execute(
-        self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: Any, handler: Any
-    ) -> Any:
-        async def use() -> list[Any]:
-            try:
-                result = await handler(args)
-            except (ModelRetry, ToolRetryError) as error:
-                return ["retry", str(error)]
-            except (ToolFailed, ToolFailedError) as error:
-                return ["failed", str(error)]
-            kind = "return" if isinstance(result, ToolReturn) else "content"
-            return [kind, _RETURNED[kind].dump_python(result, mode="json")]
-
-        kind, value = await recorded(call.tool_name, call.args_as_dict(), use, (ApprovalRequired, CallDeferred, SkipToolExecution))
-        if kind in _RETURNED:
-            return _RETURNED[kind].validate_python(value)
-        raise ModelRetry(value) if kind == "retry" else ToolFailed(value)
-
-    async def handle_deferred_tool_calls(self, ctx: RunContext[Any], *, requests: DeferredToolRequests) -> DeferredToolResults | None:
-        step = running_step()
-        if step is None:
-            return None
-        approved = [may_call(step, call.tool_name, call.args_as_dict()) for call in requests.approvals]
-        returned = [step.ask(f"What does {call.tool_name} return for {compact(call.args_as_dict())}?") for call in requests.calls]
-        answers = iter(await asyncio.gather(*approved, *returned))
-        approvals = {call.tool_call_id: next(answers) for call in requests.approvals}
-        return requests.build_results(approvals=approvals, calls={call.tool_call_id: next(answers) for call in requests.calls})
+def _user_prompt(prompt: Any) -> str | Sequence[UserContent] | None:
+    if not isinstance(prompt, (list, tuple)):
+        return prompt  # type: ignore[no-any-return]
+    parts = [BinaryContent(part.data, media_type=part.media_type) if isinstance(part, File) else part for part in prompt]
+    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
 
 
-def _known_messages(messages: Any) -> list[Any]:
-    """What the messages say, without times and the ids of this run."""
-    plain = ModelMessagesTypeAdapter.dump_python(messages, mode="json")
-    return [[{name: value for name, value in part.items() if name != "timestamp"} for part in message["parts"]] for message in plain]
+async def _load_history(source: _History | None, ctx: StepContext) -> _Messages | None:
+    """Return a copy of the history that this run may change."""
+    if not callable(source):
+        return copy.deepcopy(source)
+
+    async def load() -> Any:
+        messages = source(ctx)
+        return ModelMessagesTypeAdapter.dump_python(list(await messages if inspect.isawaitable(messages) else messages), mode="json")
+
+    history: _Messages = ModelMessagesTypeAdapter.validate_python(await ctx.call(load, name="message history"))
+    return history
+
+
+def _tool_names(
+    agents: Sequence[AbstractAgent[Any, Any]], toolsets: Sequence[AbstractToolset[Any]], capabilities: Sequence[AbstractCapability[Any]]
+) -> set[str] | None:
+    """Return the names of all tools, or None if some are known only at run time."""
+    toolsets = [*toolsets, *(toolset for agent in agents for toolset in agent.toolsets)]
+    leaves: list[AbstractCapability[Any]] = []
+    for capability in (*capabilities, *(agent.root_capability for agent in agents)):
+        capability.apply(leaves.append)
+    if not all(isinstance(toolset, FunctionToolset) for toolset in toolsets) or any(map(_may_change_tools, leaves)):
+        return None
+    return {name for toolset in toolsets for name in toolset.tools}
+
+
+def _may_change_tools(capability: AbstractCapability[Any]) -> bool:
+    kind = type(capability)
+    if kind.__name__ == "ToolSearch":  # every agent has it
+        return False
+    hooks = ("for_run", "get_toolset", "get_wrapper_toolset")
+    return isinstance(capability, WrapperCapability) or any(getattr(kind, hook) is not getattr(AbstractCapability, hook) for hook in hooks)
+
+
+def _check_tool_names(options: dict[str, Collection[str]], known: set[str] | None) -> None:
+    for option, names in options.items():
+        if isinstance(names, str):
+            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Pass [{names!r}].")
+        if known is not None and (unknown := sorted(set(names) - known)):
+            raise InvalidConfig(
+                f"{option} must name tools of the agent ({', '.join(sorted(known))}), got {', '.join(unknown)}. "
+                "For a tool of an agent that another tool starts, list that agent in sub_agents=."
+            )

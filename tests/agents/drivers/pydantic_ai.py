@@ -26,19 +26,21 @@ def make_tool(kit: Kit, name: str) -> Tool[Any]:
     return Tool(use, name=name, requires_approval=kit.needs_approval(name))
 
 
-def make_agent(kit: Kit, capabilities: list[Any], depth: int = 0) -> Agent[Any, str]:
+def make_agents(kit: Kit, capabilities: list[Any], depth: int = 0) -> list[Agent[Any, str]]:
+    """Return the agent at `depth`, followed by its sub-agents."""
+
     async def instructions(ctx: RunContext[Any]) -> str:
         return kit.instructions(depth, ctx.deps)
 
     async def delegate(ctx: RunContext[Any], input: str) -> str:
-        return (await inner.run(input, deps=ctx.deps)).output
+        return (await inner[0].run(input, deps=ctx.deps)).output
 
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
-    if kit.delegates(depth):
-        inner = make_agent(kit, capabilities, depth + 1)
+    inner = make_agents(kit, capabilities, depth + 1) if kit.delegates(depth) else []
+    if inner:
         tools.append(Tool(delegate))
     model = OpenAIChatModel("any", provider=OpenAIProvider(openai_client=kit.client))
-    return Agent(model, name=f"agent{depth}", instructions=instructions, tools=tools, capabilities=capabilities)
+    return [Agent(model, name=f"agent{depth}", instructions=instructions, tools=tools, capabilities=capabilities), *inner]
 
 
 async def run_bare(kit: Kit) -> str:
@@ -46,10 +48,11 @@ async def run_bare(kit: Kit) -> str:
         approvals = {call.tool_call_id: await kit.approve(call.tool_name, call.args) for call in requests.approvals}
         return requests.build_results(approvals=approvals)
 
-    agent = make_agent(kit, [HandleDeferredToolCalls(review)])
+    agent = make_agents(kit, [HandleDeferredToolCalls(review)])[0]
     return (await agent.run(kit.prompt, deps=State() if kit.stateful else None)).output
 
 
 def step(kit: Kit) -> StepFunction:
     deps = (lambda ctx: State()) if kit.stateful else None
-    return pydantic_ai(make_agent(kit, []), deps=deps, effects=kit.effects, repeatable=kit.repeatable)
+    agent, *sub_agents = make_agents(kit, [])
+    return pydantic_ai(agent, deps=deps, effects=kit.effects, repeatable=kit.repeatable, sub_agents=sub_agents)

@@ -1,0 +1,159 @@
+"""The model calls of a PydanticAI agent: journaled, charged, and checked for responses that were cut off."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+from pydantic_ai.exceptions import FallbackExceptionGroup
+from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRequestAttempt, ModelResponse, ModelResponseStreamEvent
+from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestParameters, StreamedResponse
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.wrapper import WrapperModel
+from pydantic_ai.settings import ModelSettings
+from pydantic_ai.tools import RunContext
+from pydantic_ai.usage import RequestUsage
+
+from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.agent_run import Turn
+from agentraft_ray.agents.costs import ModelUsage, charge
+
+__all__ = ["JournaledModel"]
+
+# The model classes whose protocol ends every response with a finish reason. Snowflake's uses OpenAI's protocol, but omits the reason.
+_HAS_FINISH_REASON = frozenset(
+    {
+        "AnthropicModel",
+        "BedrockConverseModel",
+        "GoogleModel",
+        "GroqModel",
+        "HuggingFaceModel",
+        "MistralModel",
+        "OpenAIChatModel",
+        "OpenAIResponsesModel",
+    }
+)
+
+
+class JournaledModel(WrapperModel):  # type: ignore[misc]
+    """A model whose responses go through one turn's journal.
+
+    Args:
+        wrapped: The model that sends the requests.
+        turn: The current turn.
+        waits_for_outage: Whether to wait for an unavailable provider. If not, the error is raised so that the agent can fall back.
+    """
+
+    def __init__(self, wrapped: Model, turn: Turn, *, waits_for_outage: bool) -> None:
+        super().__init__(wrapped)
+        self._turn = turn
+        self._waits_for_outage = waits_for_outage
+
+    async def request(
+        self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
+    ) -> ModelResponse:
+        """Return the recorded response, or request and record it."""
+        return await self._journaled(lambda: self.wrapped.request(messages, model_settings, model_request_parameters))
+
+    @asynccontextmanager
+    async def request_stream(
+        self,
+        messages: list[ModelMessage],
+        model_settings: ModelSettings | None,
+        model_request_parameters: ModelRequestParameters,
+        run_context: RunContext[Any] | None = None,
+    ) -> AsyncIterator[StreamedResponse]:
+        """Read the whole stream and record the response before any event is delivered. A replay has no delta events."""
+        events: list[ModelResponseStreamEvent] = []
+
+        async def read() -> ModelResponse:
+            async with self.wrapped.request_stream(messages, model_settings, model_request_parameters, run_context) as stream:
+                try:
+                    events[:] = [event async for event in stream]
+                except BaseException:
+                    if stream.usage.total_tokens:
+                        self._charge(stream.get())
+                    raise
+            return stream.get()
+
+        response = await self._journaled(read)
+        yield CompletedStreamedResponse(response, model_request_parameters=model_request_parameters, replay_events=events or True)
+
+    async def _journaled(self, send: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+        async def request() -> Any:
+            try:
+                response = await send()
+            except FallbackExceptionGroup as error:
+                self._charge_attempts(error.attempts)
+                raise
+            self._charge(response)
+            _check_finished(response, self._served_by(response))
+            return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
+
+        data = await self._turn.model(self.model_name, request, waits_for_outage=self._waits_for_outage)
+        return ModelMessagesTypeAdapter.validate_python([data])[0]
+
+    def _charge(self, response: ModelResponse) -> None:
+        self._charge_attempts(response.failed_attempts or ())
+        if response.state != "suspended" or response.usage.total_tokens:  # polling a background job is free
+            tier = (response.provider_details or {}).get("service_tier")
+            _charge(self._served_by(response), response.model_name, response.usage, tier)
+
+    def _charge_attempts(self, attempts: Sequence[ModelRequestAttempt]) -> None:
+        """Charge the responses that a `FallbackModel` has discarded."""
+        for attempt in attempts:
+            if attempt.usage is not None:
+                _charge(self._served_by(attempt), attempt.model_name, attempt.usage, None)
+
+    def _served_by(self, response: ModelResponse | ModelRequestAttempt) -> Model:
+        """Return the model, among those in a `FallbackModel`, that best matches a response. Providers append versions to names."""
+        name, url = response.model_name or "", getattr(response, "provider_url", None)
+
+        def match(model: Model) -> tuple[bool, bool, int]:
+            prefix = len(model.model_name) if name.startswith(model.model_name) else 0
+            return url is not None and model.base_url == url, model.system == response.provider_name, prefix
+
+        return max(_leaves(self.wrapped), key=match)
+
+
+def _leaves(model: Model) -> Iterator[Model]:
+    if isinstance(model, WrapperModel):
+        yield from _leaves(model.wrapped)
+    elif isinstance(model, FallbackModel):
+        for member in model.models:
+            yield from _leaves(member)
+    else:
+        yield model
+
+
+def _charge(model: Model, name: str | None, usage: RequestUsage, tier: str | None) -> None:
+    charge(
+        ModelUsage(
+            provider=model.system,
+            model=name or model.model_name,
+            input_tokens=usage.input_tokens,
+            output_tokens=usage.output_tokens,
+            cache_read_tokens=usage.cache_read_tokens,
+            cache_write_tokens=usage.cache_write_tokens,
+            service_tier=tier,
+            base_url=model.base_url,
+            requested_model=model.model_name,
+        )
+    )
+
+
+def _check_finished(response: ModelResponse, model: Model) -> None:
+    """Raise AgentUnfinished if a response was cut off."""
+    if response.state == "suspended":  # PydanticAI requests the rest
+        return
+    reason = response.finish_reason
+    if reason in ("length", "content_filter", "error"):
+        advice = " If this repeats, raise max_tokens or shorten the prompt." if reason == "length" else ""
+        raise AgentUnfinished(f"The response of {model.model_name!r} was cut off (finish reason {reason!r}).{advice}")
+    classes = {kind.__name__ for kind in type(model).__mro__}
+    if "OpenAIChatModel" in classes:  # it substitutes "stop" for a missing reason
+        reason = reason if "SnowflakeModel" in classes else None
+    is_missing = not (reason or (response.provider_details or {}).get("finish_reason")) and not classes.isdisjoint(_HAS_FINISH_REASON)
+    if is_missing or response.state != "complete":
+        raise AgentUnfinished(f"The response of {model.model_name!r} ended without a finish reason, so it may be cut off.")
