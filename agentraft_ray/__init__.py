@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event, EventType
     from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
-    from agentraft_ray.pipeline import AheadBy, Criticality, Pipeline, Step, StepContext, Task, step
+    from agentraft_ray.pipeline import AheadBy, Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, step
     from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
     from agentraft_ray.taxonomy import Cost, VerificationResult
@@ -49,7 +49,7 @@ else:
             ),
             "events": "Event EventType",
             "limits": "Budget FreshCalibration Limits Price RetryPolicy",
-            "pipeline": "AheadBy Criticality Pipeline Step StepContext Task step",
+            "pipeline": "AheadBy Criticality Pipeline Step StepContext SyncStepContext Task step",
             "result": "RunResult StepRun",
             "runtime.coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
@@ -104,6 +104,7 @@ __all__ = [
     "Step",
     "StepContext",
     "StepRun",
+    "SyncStepContext",
     "Task",
     "TieredVerifier",
     "VerificationResult",

@@ -8,21 +8,25 @@ import random
 import re
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from dataclasses import replace as dataclass_replace
 from enum import Enum
 from functools import lru_cache, partial
-from typing import Any, Literal, Protocol, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import Price, Undecided
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "Task", "step"]
+__all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "step"]
 
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+Ts = TypeVarTuple("Ts")
 
+OnOutage = Literal["wait", "raise"]
 StepFunction = Callable[["StepContext"], Any]
 StepFn = StepFunction
 _STEP_NAME_CHARS_MAX = 200
@@ -66,15 +70,15 @@ class AheadBy:
             raise InvalidPipeline(f"AheadBy needs 1 <= k <= samples_max, not k={self.k}, samples_max={self.samples_max}")
 
 
-@dataclass
-class StepContext:
-    """What a step function sees.
+class _Keyed(Protocol[*Ts, T_co]):
+    """The function of a keyed effect."""
 
-    `outputs` is a dict of the outputs of all committed ancestors by name (isolated copies). Those of the steps in `after=` are there
-    at once; one from further back that has left memory is read from the store, and blocks its caller for that long.
-    `attempt` counts from 0; `hint` is None at first. `lineage` counts the rollbacks that removed the step; `sample` numbers the
-    votes of one attempt.
-    """
+    def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
+
+
+@dataclass
+class _BaseContext:
+    """The members that `StepContext` and `SyncStepContext` declare alike."""
 
     task: Task
     outputs: dict[str, Any] = field(default_factory=dict)
@@ -89,144 +93,446 @@ class StepContext:
     host: Any = field(default=None, repr=False, compare=False)
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)  # the table of `wrap(prices=)`
 
+    @property
+    def is_retry(self) -> bool:
+        """Whether an earlier attempt of this step failed."""
+        return self.attempt > 0
+
+    @property
+    def idempotency_key(self) -> str:
+        """A key for this step that stays the same across crashes, retries and forks. A rollback or `new_keys=True` changes it."""
+        return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
+
+    @property
+    def attempt_key(self) -> str:
+        """A key that differs for each attempt, for actions that a corrected attempt must repeat."""
+        return idempotency_key(self.run_id, self.step_name, self.lineage, self.attempt)
+
+    def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
+        """Charge usage to the run's budget and result.
+
+        Call this inside the function that you pass to `call`, so that a replay does not charge it again. Usage that is charged after the
+        attempt has timed out or been cancelled is lost.
+
+        Args:
+            tokens: The number of tokens.
+            usd: The cost in US dollars, or None if the price is unknown.
+
+        Raises:
+            TypeError: An argument is not a number, or `tokens` is not an integer.
+            ValueError: An argument is negative or not finite.
+        """
+        self.cost = self.cost + Cost.of(tokens, usd)
+
+
+@dataclass
+class StepContext(_BaseContext):
+    """The argument of a step function: the step's inputs, and the operations that its journal records.
+
+    After an interruption the step function runs again from the top, and recorded operations return their recorded outcomes. The code
+    between them must therefore be deterministic, given the step's inputs and those outcomes.
+
+    In an `async def` step, await the operations. In a `def` step they block and return the value; annotate its argument as
+    `SyncStepContext`.
+
+    Attributes:
+        task: The run's task.
+        outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output that is not in `after=` may block
+            while it is loaded from the store.
+        attempt: The number of this attempt, starting at 0.
+        hint: The feedback on the previous attempt, or None.
+        run_id: The id of the run.
+        step_name: The name of the step.
+        lineage: The number of rollbacks that have removed this step.
+        sample: The number of this sample, if the step votes.
+        cost: The usage charged so far.
+    """
+
+    @overload
     def call(
         self,
-        fn: Callable[..., Any],
-        *args: Any,
-        kwargs: Mapping[str, Any] | None = None,
+        fn: Callable[[*Ts], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
         verify: AnyVerifier | None = None,
         timeout_s: float | None = None,
         name: str | None = None,
         key: str | None = None,
-        on_outage: Literal["wait", "raise"] = "wait",
+        on_outage: OnOutage = "wait",
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[[*Ts], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        verify: AnyVerifier | None = None,
+        timeout_s: float | None = None,
+        name: str | None = None,
+        key: str | None = None,
+        on_outage: OnOutage = "wait",
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[..., Awaitable[T]],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        verify: AnyVerifier | None = None,
+        timeout_s: float | None = None,
+        name: str | None = None,
+        key: str | None = None,
+        on_outage: OnOutage = "wait",
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self,
+        fn: Callable[..., T],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        verify: AnyVerifier | None = None,
+        timeout_s: float | None = None,
+        name: str | None = None,
+        key: str | None = None,
+        on_outage: OnOutage = "wait",
+    ) -> Coroutine[Any, Any, T]: ...
+    def call(  # type: ignore[misc]  # mypy cannot match `*Ts` in the overloads with `Any`
+        self,
+        fn: Callable[..., Any],
+        /,
+        *args: Any,
+        kwargs: Mapping[str, object] | None = None,
+        verify: AnyVerifier | None = None,
+        timeout_s: float | None = None,
+        name: str | None = None,
+        key: str | None = None,
+        on_outage: OnOutage = "wait",
+        **unknown: Never,
     ) -> Any:
-        """``fn(*args)``, judged and recorded once: ``page = await ctx.call(fetch, url)``. In a `def` step it blocks and returns the value.
+        """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already recorded.
 
-        The result is in the log of the run before the step sees it. After a crash, a lost worker or an outage the step starts again, and a
-        recorded call returns at once, without running. After a rejected output the work is done again.
+        Use this for work that is safe to repeat, such as a model request or a search. The call is identified by the enclosing call, its
+        name, its arguments and its order among equal calls.
 
-        A call is known by `name` and the values of `args`, not by its place in the program. `name` is that of a plain function; a lambda, a
-        closure, a partial or a bound method needs one. What it depends on should be an argument; what it only needs (a client, a callback)
-        a closure can hold. Several equal calls are different calls; `key` tells them apart if they run in parallel.
+        Args:
+            fn: A sync or async function. Its result must be a value that a step can return. In an async step, a sync function runs in
+                a thread.
+            *args: The positional arguments for `fn`.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check any argument of `fn`.
+            verify: A verifier that must pass the result.
+            timeout_s: The time limit for each run of `fn`, in seconds.
+            name: The name of the call. Required for a lambda, closure, partial or bound method.
+            key: Distinguishes equal calls whose order can vary.
+            on_outage: With "wait", `fn` runs again after a refused connection or HTTP 429, 503 or 529. With "raise", such an error is
+                recorded and raised like any other.
 
-        `fn` is sync or async; a sync one of an async step runs in a thread. Its result must be what a step may return, and comes back in
-        the type that `fn` declares after ``->``. `verify` judges it before it is recorded. `timeout_s` bounds the function alone. What it
-        books with `spend` is booked once.
+        Returns:
+            The result of `fn`.
 
         Raises:
-            CallFailed: `fn` raised (its cause), took too long, or returned what cannot be kept. If the step continues after that and makes
-                another call, it is recorded, too; else the next attempt makes the call again.
-            CallRejected: the verifier does not pass the result; `hint` says what to do better.
-            TypeError: the call has no name, or an argument has no stable identity.
+            CallFailed: `fn` raised an exception (the `__cause__`), timed out, or returned a value that cannot be stored.
+            CallRejected: `verify` did not pass the result.
+            OutputNotEncodable: An argument cannot be stored, so it cannot identify the call.
+            TypeError: The call needs `name`, or an option is invalid.
         """
+        _reject_keywords("call", unknown)
         if self.host is None:  # a step that is called by hand, as in its tests
             return _by_hand(partial(fn, **kwargs or {}), args)
         return self.host.journal.call(fn, args, kwargs or {}, verify=verify, timeout_s=timeout_s, name=name, key=key, on_outage=on_outage)
 
-    def once(self, name: str, fn: Callable[..., Any], *args: Any, kwargs: Mapping[str, Any] | None = None, keyed: bool = False) -> Any:
-        """An effect that happens once in the run: ``receipt = await ctx.once("pay invoice 7", pay, 120)``. In a `def` step it blocks.
+    @overload
+    def once(
+        self, name: str, fn: Callable[[*Ts], Awaitable[T]], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self, name: str, fn: Callable[[*Ts], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self,
+        name: str,
+        fn: _Keyed[*Ts, Awaitable[T]] | Callable[[*Ts, str], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[True],
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self, name: str, fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[True]
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self, name: str, fn: Callable[..., Awaitable[T]], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def once(
+        self, name: str, fn: Callable[..., T], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+    ) -> Coroutine[Any, Any, T]: ...
+    def once(  # type: ignore[misc]
+        self,
+        name: str,
+        fn: Callable[..., Any],
+        /,
+        *args: Any,
+        kwargs: Mapping[str, object] | None = None,
+        keyed: bool = False,
+        **unknown: Never,
+    ) -> Any:
+        """Perform an effect, such as a payment, once in the run. Later requests for it return the recorded outcome.
 
-        `name` identifies the effect in the whole run: over retries, rejections, rollbacks, crashes and forks it happens once, and later
-        calls get what it returned. Its start is in the log before it happens, and then its end, whatever the outcome. What has to be judged
-        about it is judged before.
+        The start is recorded before `fn` runs. After a crash, a timeout or another ambiguous failure, a keyed effect runs again with the
+        same key. For an effect without a key, a human is asked whether it happened.
 
-        If the process dies in between, it is unknown whether it happened. With `keyed`, `fn` gets a keyword argument ``idempotency_key=``,
-        the same at every try, which it must pass on to a service that knows it again: then it is called again. Without, people are asked;
-        if they say that it happened, the result is None.
+        Args:
+            name: Identifies the effect across attempts, rollbacks and forks.
+            fn: A sync or async function. Without `keyed`, it should make only one request.
+            *args: The positional arguments for `fn`.
+            kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check any argument of `fn`.
+            keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that deduplicates requests.
+
+        Returns:
+            The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the result is None**, although the
+            static type does not include None. Declare `fn` as returning `T | None` to make your type checker enforce that case.
 
         Raises:
-            CallFailed: `fn` raised; later attempts get the same error, unless it is `keyed` or its service was not even reached. Also for
-                the name of an effect that happened with other arguments.
-            InvalidPipeline: the step votes or is `pure`.
+            CallFailed: `fn` raised an exception, or the name was already used with other arguments. An unkeyed effect that has failed
+                raises the same error in later attempts.
+            InvalidPipeline: The step votes or is `pure`.
+            TypeError: The name or an option is invalid.
         """
+        _reject_keywords("once", unknown)
         if self.host is None:
             return _by_hand(partial(fn, **kwargs or {}, **{"idempotency_key": self.idempotency_key} if keyed else {}), args)
         return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed)
 
+    @overload
     def ask(
         self,
         question: str,
         options: Sequence[str] = (),
         *,
-        schema: Any = None,
+        schema: None = None,
+        default: str | None = None,
+        within_s: float | None = None,
+        key: str | None = None,
+    ) -> Coroutine[Any, Any, str]: ...
+    @overload
+    def ask(
+        self, question: str, *, schema: type[T], default: str | None = None, within_s: float | None = None, key: str | None = None
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def ask(
+        self, question: str, *, schema: object, default: str | None = None, within_s: float | None = None, key: str | None = None
+    ) -> Coroutine[Any, Any, Any]: ...
+    def ask(
+        self,
+        question: str,
+        options: Sequence[str] = (),
+        *,
+        schema: object = None,
         default: str | None = None,
         within_s: float | None = None,
         key: str | None = None,
     ) -> Any:
-        """What people answer: ``answer = await ctx.ask("Pay 12,000 to ACME?", options=("pay", "refuse"))``. In a `def` step it blocks.
+        """Ask a human a question and return the answer.
 
-        The run waits, as it does for approvals, and holds no worker meanwhile: the attempt is stopped when its other calls have ended, and
-        people see all its questions together. With the last answer the step starts again, gets its recorded calls back, and reaches the
-        question again, which now returns the answer. The first answer counts, also in later attempts.
+        The step is suspended when its other calls have finished, and holds no worker while it waits. Answer with `Coordinator.answer`,
+        `agentraft answer`, the HTTP API or the monitor. After a rejection the question is asked again, unless an effect followed it.
 
-        `options` are the answers that there are; without them any text of up to 2,000 characters is one. With `schema`, a type of data such
-        as ``int``, a date, an Enum, a dataclass or a pydantic model, the answer is a value of that type; after an answer that does not fit,
-        people are asked again. Without an answer within `within_s` seconds, the answer is `default`, written as people would. Several equal
-        questions are different questions, as with `call`.
+        Args:
+            question: The text. It is shown in full, and the answer applies to exactly this text.
+            options: The allowed answers. By default, any text of up to 100,000 characters is allowed.
+            schema: The type of the answer, such as `int`, `list[str]`, an Enum, a dataclass or a pydantic model. After an invalid
+                answer, the question is asked again.
+            default: The answer to use after `within_s`, as a human would type it.
+            within_s: How long to wait for an answer, in seconds. Requires `default`.
+            key: Distinguishes equal questions whose order can vary.
 
-        Answer with `Coordinator.answer`, ``agentraft answer``, the HTTP API or the monitor.
+        Returns:
+            The answer, as an instance of `schema` if that is given.
 
         Raises:
-            InvalidPipeline: the step votes or is `pure`.
-            TypeError: for what is no question, or no type of data.
+            InvalidPipeline: The step votes or is `pure`.
+            TypeError: An argument is invalid, or the question is longer than `Limits.payload_bytes_max`.
         """
         if self.host is None:
             raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
         return self.host.journal.ask(question, options, schema, default, within_s, key)
 
-    def now(self) -> Any:
-        """Seconds since the epoch, as a recorded call: ``await ctx.now()`` gives the same time again after a crash."""
-        return self.call(time.time, name="now")
+    @overload
+    def run(self, pipeline: Pipeline, task: Task, *, returns: type[T]) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Coroutine[Any, Any, Any]: ...
+    def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Any:
+        """Run another pipeline as a child run and return its output.
 
-    def random(self) -> Any:
-        """A number from 0 to below 1, as a recorded call: ``await ctx.random()`` gives the same number again after a crash."""
-        return self.call(random.random, name="random")
+        A finished child never runs again, and a failed child is retried with its parent's step. While the child waits for a human, the
+        parent is suspended. The child uses the parent's verifier and remaining budget, and is cancelled when the parent ends.
 
-    def run(self, pipeline: Pipeline, task: Task) -> Any:
-        """The output of a child run: ``report = await ctx.run(reports, Task("Write it up", {"facts": facts}))``. In a `def` step it
-        blocks.
+        Args:
+            pipeline: The child's pipeline.
+            task: The child's task. Its id is ignored: the child's id is derived from the parent's.
+            returns: The type of the output. The output is validated against it like a step's return annotation.
 
-        On a cluster any worker executes its steps, and the waiting step frees its slot for others. A child is judged by the verifier of
-        its parent, where its steps have none of their own. It can wait for people; the parent waits with it.
-
-        It may use what the budget of its parent has left. Its cost counts for the parent when it ends, also if it has failed; a child that
-        is cancelled with its parent has its cost in its own log only.
-
-        A step that starts again gets the same child back: a finished one does not run again, also after a rejected output of the parent,
-        and a failed one is tried again. The id of the task does not count; the child is ``PARENT.DEPTH.HASH`` in every list. Children that
-        still run when the parent ends are cancelled.
+        Returns:
+            The output of the child's last step. Its static type is `returns`, or `Any` by default.
 
         Raises:
-            CallFailed: the child has failed.
-            InvalidPipeline: the step votes or is `pure`.
+            CallFailed: The child failed.
+            InvalidPipeline: The step votes or is `pure`.
+            OutputMismatch: The output does not match `returns`.
         """
         if self.host is None:
             raise AgentRaftError(f"a step cannot run pipeline {pipeline.name!r} outside of a run")
-        return self.host.journal.run(pipeline, task)
+        return self.host.journal.run(pipeline, task, returns)
 
-    @property
-    def is_retry(self) -> bool:
-        """True when an earlier attempt of this step failed."""
-        return self.attempt > 0
+    def now(self) -> Coroutine[Any, Any, float]:
+        """Return the time in seconds since the epoch. It is recorded, so a replay returns the same time."""
+        return self.call(time.time, name="now")
 
-    @property
-    def idempotency_key(self) -> str:
-        """The same over re-dispatch, retry and resume, and in forks of the run that did not request new ones: pass it to every effect that
-        must happen once."""
-        return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
+    def random(self) -> Coroutine[Any, Any, float]:
+        """Return a random number in [0, 1). It is recorded, so a replay returns the same number."""
+        return self.call(random.random, name="random")
 
-    @property
-    def attempt_key(self) -> str:
-        """Another one for every attempt: for effects that a correction repeats."""
-        return idempotency_key(self.run_id, self.step_name, self.lineage, self.attempt)
 
-    def spend(self, *, tokens: int = 0, usd: float | None = 0.0) -> None:
-        """Book what this attempt used, for the run's budget and its result. `usd=None` means that the price is unknown.
+if TYPE_CHECKING:
 
-        Book before or as you spend: what an attempt books after its time-out or its cancellation is lost.
-        Raises TypeError or ValueError for what is not a finite number from 0 up; tokens are whole.
+    @dataclass
+    class SyncStepContext(_BaseContext):
+        """The annotation for the argument of a `def` step, in which the operations of `StepContext` block and return their value.
+
+        At run time this is the same class as `StepContext`. Do not use it for an `async def` step.
         """
-        self.cost = self.cost + Cost.of(tokens, usd)
+
+        @overload
+        def call(
+            self,
+            fn: Callable[[*Ts], Awaitable[T]],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            verify: AnyVerifier | None = None,
+            timeout_s: float | None = None,
+            name: str | None = None,
+            key: str | None = None,
+            on_outage: OnOutage = "wait",
+        ) -> T: ...
+        @overload
+        def call(
+            self,
+            fn: Callable[[*Ts], T],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            verify: AnyVerifier | None = None,
+            timeout_s: float | None = None,
+            name: str | None = None,
+            key: str | None = None,
+            on_outage: OnOutage = "wait",
+        ) -> T: ...
+        @overload
+        def call(
+            self,
+            fn: Callable[..., Awaitable[T]],
+            /,
+            *args: object,
+            kwargs: Mapping[str, object],
+            verify: AnyVerifier | None = None,
+            timeout_s: float | None = None,
+            name: str | None = None,
+            key: str | None = None,
+            on_outage: OnOutage = "wait",
+        ) -> T: ...
+        @overload
+        def call(
+            self,
+            fn: Callable[..., T],
+            /,
+            *args: object,
+            kwargs: Mapping[str, object],
+            verify: AnyVerifier | None = None,
+            timeout_s: float | None = None,
+            name: str | None = None,
+            key: str | None = None,
+            on_outage: OnOutage = "wait",
+        ) -> T: ...
+        def call(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
+
+        @overload
+        def once(
+            self, name: str, fn: Callable[[*Ts], Awaitable[T]], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+        ) -> T: ...
+        @overload
+        def once(self, name: str, fn: Callable[[*Ts], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False) -> T: ...
+        @overload
+        def once(
+            self,
+            name: str,
+            fn: _Keyed[*Ts, Awaitable[T]] | Callable[[*Ts, str], Awaitable[T]],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            keyed: Literal[True],
+        ) -> T: ...
+        @overload
+        def once(
+            self, name: str, fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[True]
+        ) -> T: ...
+        @overload
+        def once(
+            self, name: str, fn: Callable[..., Awaitable[T]], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+        ) -> T: ...
+        @overload
+        def once(self, name: str, fn: Callable[..., T], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False) -> T: ...
+        def once(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
+
+        @overload
+        def ask(
+            self,
+            question: str,
+            options: Sequence[str] = (),
+            *,
+            schema: None = None,
+            default: str | None = None,
+            within_s: float | None = None,
+            key: str | None = None,
+        ) -> str: ...
+        @overload
+        def ask(
+            self, question: str, *, schema: type[T], default: str | None = None, within_s: float | None = None, key: str | None = None
+        ) -> T: ...
+        @overload
+        def ask(
+            self, question: str, *, schema: object, default: str | None = None, within_s: float | None = None, key: str | None = None
+        ) -> Any: ...
+        def ask(self, *_: Any, **__: Any) -> Any: ...
+
+        @overload
+        def run(self, pipeline: Pipeline, task: Task, *, returns: type[T]) -> T: ...
+        @overload
+        def run(self, pipeline: Pipeline, task: Task, *, returns: object = Any) -> Any: ...
+        def run(self, *_: Any, **__: Any) -> Any: ...
+
+        def now(self) -> float: ...
+
+        def random(self) -> float: ...
+
+else:
+    SyncStepContext = StepContext
+
+AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
+
+
+def _reject_keywords(method: str, unknown: Mapping[str, object]) -> None:
+    if unknown:
+        pairs = ", ".join(f"{name!r}: ..." for name in unknown)
+        raise TypeError(f"ctx.{method}() has no option {next(iter(unknown))!r}. To pass it to the function, use kwargs={{{pairs}}}.")
 
 
 def _by_hand(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
@@ -267,7 +573,7 @@ class Step:
     """
 
     name: str
-    fn: StepFunction
+    fn: AnyStepFunction
     goal: str | None = None
     criticality: Criticality = Criticality.MEDIUM
     max_retries: int | None = None
@@ -305,19 +611,19 @@ class Step:
         if isinstance(self.after, str):
             self.after = (self.after,)
 
-    def __call__(self, ctx: StepContext) -> Any:
-        return self.fn(ctx)
+    def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
+        return self.fn(cast("Any", ctx))  # both annotations name the same class
 
-    async def execute(self, ctx: StepContext) -> Any:
+    async def execute(self, ctx: StepContext | SyncStepContext) -> Any:
         """What the function returns, sync or async, without a verdict: for tests of a step."""
-        output = self.fn(ctx)
+        output = self(ctx)
         return await output if inspect.isawaitable(output) else output
 
 
 @overload
-def step(name: StepFunction) -> Step: ...
+def step(name: AnyStepFunction) -> Step: ...
 @overload
-def step(name: str | None = None, **options: Any) -> Callable[[StepFunction], Step]: ...
+def step(name: str | None = None, **options: Any) -> Callable[[AnyStepFunction], Step]: ...
 def step(name: Any = None, **options: Any) -> Any:
     """Make a `Step` of a function: ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
 
@@ -362,7 +668,7 @@ class Pipeline:
     (0,)
     """
 
-    def __init__(self, steps: Sequence[Step | StepFunction], name: str = "pipeline", *, undecided: Undecided = "ask") -> None:
+    def __init__(self, steps: Sequence[Step | AnyStepFunction], name: str = "pipeline", *, undecided: Undecided = "ask") -> None:
         self.name = name
         self.undecided = undecided
         self.repeats = 1

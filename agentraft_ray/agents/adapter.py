@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from threading import Lock
-from typing import Any, NoReturn
+from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray.agents.prompts import Prompt, prompt_of
 from agentraft_ray.errors import CallFailed
-from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.verifier.prices import ModelUsage, usd_of
 from agentraft_ray.verifier.prompt import compact
 
@@ -40,16 +41,37 @@ class AgentUnfinished(Exception):
     """An agent has reached its limit of turns. What it would say then is a guess."""
 
 
-def current_step() -> StepContext:
-    """The context of the step whose agent is running: for its tools, which get none. Raises LookupError outside of a step.
+@overload
+def current_step(*, sync: Literal[False] = False) -> StepContext: ...
+@overload
+def current_step(*, sync: Literal[True]) -> SyncStepContext: ...
+def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
+    """Return the context of the step whose agent is running. Tools use this, because frameworks do not pass it to them.
+
+    Args:
+        sync: Whether the caller is a `def` tool, in which the operations of the context block and return their value.
+
+    Raises:
+        LookupError: The calling code is not part of an agent that runs as a step.
+        RuntimeError: `sync` is set, but the calling code runs on an event loop, which it must not block.
 
     >>> async def book(hotel: str) -> str:  # a tool of the agent
-    ...     return await current_step().once("book the hotel", reserve, hotel)
+    ...     return await current_step().once(f"book {hotel}", reserve, hotel)
     """
     step = _step.get()
     if step is None:
         raise LookupError("this call must come from an agent that runs as a step")
+    if sync and _is_on_event_loop():
+        raise RuntimeError("current_step(sync=True) cannot block a running event loop. Make the tool async, and await its calls.")
     return step
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def running_step() -> StepContext | None:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
@@ -113,7 +113,10 @@ class CompiledPipeline:
     def functions(self) -> tuple[StepFunction, ...]:
         """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
-        return tuple(StepFunction(step.fn, output, _is_async(step.fn), step.pure, step.samples is not None) for step, output in pairs)
+        return tuple(
+            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.pure, step.samples is not None)
+            for step, output in pairs
+        )
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:

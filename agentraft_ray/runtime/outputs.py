@@ -84,6 +84,23 @@ class OutputType:
         self._codec = Codec(self, sort_keys=votes)
         self._fitting = Fitting(self._types_of)
 
+    @classmethod
+    def of_annotation(cls, annotation: object) -> OutputType:
+        """Return the output type of a function with this return annotation."""
+
+        def fn() -> None: ...
+
+        fn.__annotations__["return"] = annotation
+        return cls(fn)
+
+    def validate(self, value: Any, subject: str) -> Any:
+        """Return `value` as the declared type. Raises OutputMismatch, whose message starts with `subject`."""
+        try:
+            return self._fitting.fit(value, self.annotation)
+        except Misfit as misfit:
+            flaws, wanted = _flaws_of(misfit), said(self.annotation)
+            raise OutputMismatch(f"{subject} must be {wanted}: {'; '.join(flaws)}", step=self.step, type=wanted, flaws=flaws) from None
+
     @property
     def schema(self) -> str:
         """What a fingerprint says of it: the type, where that names a data class."""
@@ -138,8 +155,7 @@ class OutputType:
                 return value
             return self._fitting.fit(value, self.annotation) if self._types or (is_new and self.annotation is not Any) else value
         except Misfit as misfit:
-            flaws = tuple([f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws])
-            wanted = said(self.annotation)
+            flaws, wanted = _flaws_of(misfit), said(self.annotation)
             message = f"step {self.step!r}: its output does not fit {wanted}, which it declares: {'; '.join(flaws)}"
             raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
 
@@ -279,6 +295,10 @@ class _TaskInputs:
 
 
 TASK_INPUTS = _TaskInputs()
+
+
+def _flaws_of(misfit: Misfit) -> tuple[str, ...]:
+    return tuple([f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws])
 
 
 def output_types(pipeline: Pipeline) -> list[OutputType]:

@@ -157,7 +157,7 @@ SDK = {
     "step",
     "wrap",
 }
-OURS = {"AheadBy", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle"}
+OURS = {"AheadBy", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle", "SyncStepContext"}
 
 
 class Import(NamedTuple):

@@ -23,6 +23,7 @@ from agentraft_ray.runtime.journal.call import Call, Outcome
 from agentraft_ray.runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray.runtime.journal.execution import Backoff, Execution, Pause
 from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost, FaultKind
 
@@ -264,11 +265,21 @@ class ChildCall(_RunOnce):
 
     kind = "run"
 
-    def __init__(self, *arguments: Any, pipeline: Pipeline, task: Task, history: EffectHistory, effect: EffectSpec) -> None:
+    def __init__(
+        self, *arguments: Any, pipeline: Pipeline, task: Task, expected: OutputType | None, history: EffectHistory, effect: EffectSpec
+    ) -> None:
         super().__init__(*arguments, effect=effect, history=history)
         self._pipeline = pipeline
         self._task = task
+        self._expected = expected
         self._used = Cost()
+
+    async def result(self) -> Any:
+        """Return the child's output, validated against the type that the caller expects. Raises CallFailed or OutputMismatch."""
+        output = await super().result()
+        if self._expected is None:
+            return output
+        return self._expected.validate(output, f"the output of pipeline {self._pipeline.name!r}")
 
     async def produce(self) -> Outcome:
         """See `Call.produce`."""

@@ -99,7 +99,7 @@ class StepJournal:
         effect = EffectSpec(id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed)
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
-    def run(self, pipeline: Pipeline, task: Task) -> Any:
+    def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any:
         """See `StepContext.run`."""
         if not isinstance(pipeline, Pipeline) or not isinstance(task, Task):
             raise TypeError(f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and {type(task).__name__}")
@@ -109,7 +109,11 @@ class StepJournal:
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
         spec = CallSpec(name=run_id, fn=_no_function, arguments=arguments, output_type=output_types(pipeline)[-1])
         effect = EffectSpec(id=digest_of_parts(b"run", run_id.encode())[:16])
-        return self._start(functools.partial(ChildCall, pipeline=pipeline, task=task, effect=effect, history=self._history), scope, spec)
+        expected = None if returns is Any else OutputType.of_annotation(returns)
+        if expected is not None and expected.unkept:
+            raise TypeError(f"returns must be a type that a step can return, got {returns!r:.100}: {expected.unkept}")
+        kind = functools.partial(ChildCall, pipeline=pipeline, task=task, expected=expected, effect=effect, history=self._history)
+        return self._start(kind, scope, spec)
 
     def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, within_s: float | None, key: str | None) -> Any:
         """See `StepContext.ask`."""
@@ -254,4 +258,6 @@ _cached_type = functools.lru_cache(maxsize=1_024)(OutputType)
 
 def _type_of(fn: Callable[..., Any]) -> OutputType:
     """Return the declared result type of a function. Closures are not cached, because they can be many and large."""
+    if inspect.isclass(fn):
+        return OutputType.of_annotation(fn)
     return _cached_type(fn) if inspect.isfunction(fn) and fn.__closure__ is None else OutputType(fn)
