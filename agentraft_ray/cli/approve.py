@@ -68,7 +68,7 @@ def deny(run_id: str, step: str | None, digest: str, note: str, by: str, printer
 @json_option
 @store_options
 def answer(run_id: str, answer: str, question: str, by: str, printer: Printer, place: ClusterSettings) -> None:
-    """Answer a question that a step of a run asks. The first answer counts.
+    """Answer a question of a run, or of a child run that it waits for. The first answer counts.
 
     A running coordinator resumes the run at once; if there is none, use `agentraft resume`.
 
@@ -78,18 +78,18 @@ def answer(run_id: str, answer: str, question: str, by: str, printer: Printer, p
       agentraft answer invoice-7 pay
     """
 
-    async def decide() -> bool:
+    async def decide() -> str | None:
         async with ledger_of(place) as ledger:
             await ledger.answer(run_id, answer, question=question, by=by)
-            return (await ledger.view(run_id, steps_count=0)).owner_alive
+            return await _to_resume(ledger, run_id)
 
-    is_driven = asyncio.run(decide())
+    unattended = asyncio.run(decide())
     if printer.as_json:
         printer.document({"run_id": run_id, "answer": answer})
         return
     printer.line(f"{run_id}: answered")
-    if not is_driven:
-        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {run_id}")
+    if unattended is not None:
+        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {unattended}")
 
 
 @click.command()
@@ -186,28 +186,37 @@ def _decide(
     printer: Printer,
     place: ClusterSettings,
 ) -> None:
-    async def decide() -> tuple[str, bool]:
+    async def decide() -> tuple[str, str | None]:
         async with ledger_of(place) as ledger:
             about = step or await _waiting(ledger, run_id)
             call = ledger.approve if kind == "approve" else ledger.deny
             await call(run_id, about, by=by, note=note, digest=digest)
-            return about, (await ledger.view(run_id, steps_count=0)).owner_alive
+            return about, await _to_resume(ledger, run_id)
 
-    about, is_driven = asyncio.run(decide())
+    about, unattended = asyncio.run(decide())
     if printer.as_json:
         printer.document({"run_id": run_id, "step": about, "decision": kind})
         return
     printer.line(f"{run_id}: {about} {'approved' if kind == 'approve' else 'denied'}")
-    if not is_driven:
-        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {run_id}")
+    if unattended is not None:
+        printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {unattended}")
+
+
+async def _to_resume(ledger: Ledger, run_id: str) -> str | None:
+    """Return the run to resume so that `run_id` continues, or None if a coordinator is driving it."""
+    root = [run_id, *await ledger.ancestors(run_id)][-1]
+    return None if (await ledger.view(root, steps_count=0)).owner_alive else root
 
 
 async def _waiting(ledger: Ledger, run_id: str) -> str:
-    waits = (await ledger.view(run_id, steps_count=0)).waits
-    steps = [wait.step for wait in waits if wait.about != "question"]
+    view = await ledger.view(run_id, steps_count=0)
+    steps = [wait.step for wait in view.waits if wait.about != "question"]
     if len(steps) == 1:
         return steps[0]
     if steps:
         raise click.UsageError(f"run {run_id} waits for several decisions: {', '.join(steps)}; name a STEP")
-    more = f", but for an answer: agentraft answer {run_id} ANSWER" if waits else ""
+    children = dict.fromkeys(wait.run_id for wait in view.child_waits if wait.about != "question")
+    if children:
+        raise click.UsageError(f"run {run_id} waits for decisions in its child runs. Pass one of their ids instead: {', '.join(children)}")
+    more = f", but for an answer: agentraft answer {run_id} ANSWER" if view.waits or view.child_waits else ""
     raise click.UsageError(f"run {run_id} waits for no decision{more}")

@@ -40,6 +40,7 @@ class RetryOptions(NamedTuple):
 
     budget: Budget | None
     by: str
+    fresh: bool = False
 
 
 class LocalDriver:
@@ -82,7 +83,7 @@ class LocalDriver:
             coordinator = await self.named(pipeline, verifier)
         else:
             coordinator = self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
-        return await (coordinator.resume(what) if again is None else coordinator.retry(what, budget=again.budget, by=again.by))
+        return await (coordinator.resume(what) if again is None else coordinator.retry(what, **again._asdict()))
 
     @property
     def is_interrupted(self) -> bool:

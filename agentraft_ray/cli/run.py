@@ -20,6 +20,7 @@ from agentraft_ray.cli.show import event_line
 from agentraft_ray.cluster.progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task
+from agentraft_ray.protocol.records import abbreviated
 from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ def resume(
 @click.option("--pipeline", default="", metavar="MODULE:PIPELINE", help="Where its pipeline is, if the store does not know.")
 @click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="What judges the outputs, with --pipeline.")
 @budget_option
+@click.option("--fresh", is_flag=True, help="Replay no recorded call of the failed step. Its effects still do not run again.")
 @by_option
 @click.option("--cluster/--no-cluster", default=None, help="Resume on Ray (default: where RAY_ADDRESS is set) or in this process.")
 @click.option("--quiet", is_flag=True, help="Show no events while it runs.")
@@ -144,6 +146,7 @@ def retry(
     pipeline: str,
     verifier: str,
     budget: dict[str, str],
+    fresh: bool,
     by: str,
     cluster: bool | None,
     quiet: bool,
@@ -156,6 +159,7 @@ def retry(
     \b
     Examples:
       agentraft retry memo-17
+      agentraft retry memo-17 --fresh
       agentraft retry memo-17 --budget tokens=200000
       agentraft retry old-run --pipeline pipeline:pipeline
     """
@@ -167,7 +171,7 @@ def retry(
     sys.path.insert(0, str(Path.cwd()))
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     work = work_of(pipeline, verifier, RunOptions({}), place, None if quiet or printer.as_json else _tell)
-    work.again = RetryOptions(budget_of(budget), by)
+    work.again = RetryOptions(budget_of(budget), by, fresh)
     results, interrupted = _carried_out(work, [run_id], None, on_cluster=on_cluster)
     return _report(printer, results, is_single=True, interrupted=interrupted)
 
@@ -262,7 +266,7 @@ def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
                     try:
                         coordinator = named or cluster.handle(run_id).coordinator
                         again = work.again
-                        call = coordinator.resume(run_id) if again is None else coordinator.retry(run_id, budget=again.budget, by=again.by)
+                        call = coordinator.resume(run_id) if again is None else coordinator.retry(run_id, **again._asdict())
                         results.append(cluster.background.run(call))
                     except AgentRaftError as error:
                         if len(wanted) == 1:
@@ -333,7 +337,7 @@ def _report(printer: Printer, results: Sequence[RunResult], *, is_single: bool, 
         printer.line(f"{count(len(results), 'run')}, {succeeded} succeeded" + (f", {waiting} waiting" if waiting else ""))
         rest = [result for result in results if not result.success]
         if rest:
-            printer.table(("run", "status", "why"), [(one.run_id, one.status, one.error) for one in rest])
+            printer.table(("run", "status", "why"), [(one.run_id, one.status, abbreviated(one.error or "")) for one in rest])
         if any(wait.kind == "approval" for result in rest for wait in result.waits):
             printer.note("agentraft show RUN --outputs; agentraft approve RUN; then the same command resumes it")
     if interrupted:
@@ -373,8 +377,8 @@ def _print_result(printer: Printer, result: RunResult) -> None:
     if result.status in ("failed", "cancelled"):
         printer.note(f"agentraft retry {result.run_id} tries it again from where it ended")
     name = result.run_id
-    for wait in result.waits:
-        if wait.kind == "approval":
+    for kind in sorted({wait.kind for wait in result.waits}):
+        if kind == "approval":
             printer.note(f"to resume: agentraft show {name} --outputs; agentraft approve {name}; agentraft resume {name}")
-        elif wait.kind == "answer":
+        elif kind == "answer":
             printer.note(f"to resume: agentraft show {name}; agentraft answer {name} ANSWER; agentraft resume {name}")

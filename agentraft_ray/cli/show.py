@@ -12,13 +12,13 @@ import click
 import msgspec
 
 from agentraft_ray.cli.options import json_option, ledger_of, store_options
-from agentraft_ray.cli.output import Printer, ago, as_json, count
-from agentraft_ray.protocol.records import in_words
+from agentraft_ray.cli.output import Printer, ago, as_json, clean, count
+from agentraft_ray.protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.settings import ClusterSettings
     from agentraft_ray.events import Event
-    from agentraft_ray.ledger import EntryView, Ledger, OutputView, RunSummary, RunView, VerdictView
+    from agentraft_ray.ledger import EntryView, Ledger, OutputView, RunSummary, RunView, VerdictView, WaitView
 
 __all__ = ["event_line", "ls", "show", "tail"]
 
@@ -117,7 +117,7 @@ def show(run_id: str, log: bool, outputs: bool, printer: Printer, place: Cluster
     async def read() -> tuple[RunView, bool, list[EntryView], dict[str, OutputView], list[OutputView]]:
         async with ledger_of(place) as ledger:
             view = await ledger.view(run_id, steps_count=_PAGE)
-            is_decided = bool(view.waits and await ledger.store.inbox(run_id))
+            is_decided = bool(view.waits and not view.parent and await ledger.store.inbox(run_id))
             entries = await _entries(ledger, run_id) if log else []
             if not outputs:
                 return view, is_decided, entries, {}, []
@@ -237,6 +237,8 @@ def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
         printer.line("budget    " + ", ".join(f"{name} {limit:g}" for name, limit in view.budget.items()))
     if view.forked_from:
         printer.line(f"forked    from {view.forked_from}")
+    if view.parent:
+        printer.line(f"parent    {view.parent}; this run continues when its parent is resumed")
     _print_waits(printer, view)
     if is_decided:
         printer.line(f"decided   already; to resume: agentraft resume {view.run_id}")
@@ -260,23 +262,34 @@ def _print_waits(printer: Printer, view: RunView) -> None:
     """What the run waits for, or that it has no owner, and the command that resumes it."""
     if view.waiting_for:
         since = f", for {ago(view.waits_since)}" if view.waits_since else ""
-        printer.line(f"waits for {in_words(view.waiting_for)}{since}")
+        reasons = [abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for]  # questions follow in full
+        printer.line(f"waits for {in_words(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
         printer.line("owner     none now; a server or cluster that serves its pipeline resumes it")
-    if not view.waits and view.status in ("running", "waiting") and not view.owner_alive:
+    waits = (*view.waits, *view.child_waits)
+    if not waits and not view.parent and view.status in ("running", "waiting") and not view.owner_alive:
         printer.line(f"          agentraft resume {view.run_id}")
-    for wait in view.waits:
+    for wait in waits:
+        if wait.run_id != view.run_id:
+            printer.line(f"child     {wait.run_id}, step {wait.step}")
         if wait.verdict is not None and wait.verdict.kind != "abstain":  # an abstention is what it waits for, with its reasons
             printer.line(f"          {_verdict(wait.verdict)}")
         if wait.about == "question":
-            first, *others = map(shlex.quote, wait.options or ("ANSWER",))
-            more = f"   (or {', '.join(others)})" if others else ""
-            printer.line(f"          {wait.question}")
-            if wait.form is not None:
-                printer.line(f"          the answer is {_form_in_words(wait.form)}")
-            printer.line(f"          agentraft answer {view.run_id} {first} --question {wait.digest}{more}")
-        else:
-            printer.line(f"          agentraft approve {view.run_id} {wait.step}   (or deny)")
+            _print_question(printer, wait)
+            continue
+        if wait.run_id != view.run_id:
+            printer.line(f"          agentraft show {wait.run_id} --outputs")
+        printer.line(f"          agentraft approve {wait.run_id} {wait.step}   (or deny)")
+
+
+def _print_question(printer: Printer, wait: WaitView) -> None:
+    for line in clean(wait.question).split("\n"):  # each line is marked, so that the text cannot imitate this command's own lines
+        printer.line(f"        | {line}")
+    if wait.form is not None:
+        printer.line(f"          the answer is {_form_in_words(wait.form)}")
+    first, *others = map(shlex.quote, wait.options or ("ANSWER",))
+    more = f"   (or {', '.join(others)})" if others else ""
+    printer.line(f"          agentraft answer {wait.run_id} {first} --question {wait.digest}{more}")
 
 
 def _form_in_words(form: dict[str, Any]) -> str:
@@ -317,7 +330,7 @@ def _remarks(reasoning: str, hint: str | None) -> str:
 def _entry_line(entry: EntryView) -> str:
     place = f"{entry.step} #{entry.attempt}" if entry.step and entry.kind != "command" else entry.step
     parts = filter(None, [place, "" if entry.verdict is None else _verdict(entry.verdict), entry.detail])
-    return f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}".rstrip()
+    return f"{entry.position:>5}  {_time(entry.at)}  {entry.kind:<11} {'  '.join(parts)}".rstrip().replace("\n", "\n        | ")
 
 
 def _time(at: float) -> str:

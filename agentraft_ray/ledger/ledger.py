@@ -6,14 +6,16 @@ pruning change logs from here, each under the store's own rules.
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from agentraft_ray.checkpoint.base import Command, PruneReport, RunMeta, RunStore, prune
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunIdConflict, StoreUnavailable
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.ledger import audit as auditing
@@ -22,7 +24,19 @@ from agentraft_ray.ledger.outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.ledger.scoreboard import StoreScores
 from agentraft_ray.ledger.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
 from agentraft_ray.ledger.summaries import RunFilter, Summaries, list_page
-from agentraft_ray.ledger.views import STEPS_SHOWN_MAX, OutputView, RunPage, RunSummary, RunView, Timeline, run_view, timeline
+from agentraft_ray.ledger.views import (
+    CHILD_RUNS_SHOWN_MAX,
+    STEPS_SHOWN_MAX,
+    OutputView,
+    RunPage,
+    RunSummary,
+    RunView,
+    Timeline,
+    WaitView,
+    run_view,
+    timeline,
+    waits_of,
+)
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
@@ -34,8 +48,10 @@ from agentraft_ray.runtime.commands import (
     command_event,
     end_unattended,
     is_undecided,
+    open_question,
     push,
     reopen,
+    wake_command,
 )
 from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.lease import Owner
@@ -101,7 +117,34 @@ class Ledger:
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
         fold = await self._current(run_id)
-        return run_view(fold, meta, owner_alive=owner_alive, steps_from=steps_from, steps_count=steps_count)
+        view = run_view(fold, meta, owner_alive=owner_alive, steps_from=steps_from, steps_count=steps_count)
+        return replace(view, child_waits=await self._child_waits(fold.state))
+
+    async def _child_waits(self, state: RunState) -> tuple[WaitView, ...]:
+        """Return the decisions that the waiting descendants of a run need."""
+        found: list[tuple[WaitView, ...]] = []
+        pending = await self._waiting_children(state)
+        while pending and len(found) < CHILD_RUNS_SHOWN_MAX:
+            child = (await self._current(pending.pop(0))).state
+            if waits := waits_of(child):
+                found.append(waits)
+            pending[:0] = await self._waiting_children(child)
+        return tuple(wait for waits in found for wait in waits)
+
+    async def _waiting_children(self, state: RunState) -> list[str]:
+        children = list(state.children) if state.finished is None else []
+        metas = await self.store.metas(children) if children else []
+        return [child for child, meta in zip(children, metas, strict=True) if isinstance(meta, RunMeta) and meta.status == "parked"]
+
+    async def ancestors(self, run_id: str) -> list[str]:
+        """Return the ids of a run's parent, that run's parent, and so on. A child continues when its last ancestor is resumed."""
+        found = [check_run_id(run_id)]
+        with contextlib.suppress(RunNotFound, RunExpired):
+            while parent := (await self.logs.first_record(found[-1])).task.parent:
+                if parent in found:
+                    break
+                found.append(parent)
+        return found[1:]
 
     async def timeline(self, run_id: str, *, start: int = 0, count: int = 200) -> Timeline:
         """The records of a run from a position on. Raises LogCorrupted."""
@@ -194,13 +237,36 @@ class Ledger:
         await self._decide(run_id, "deny", step, by, note, digest, command_id)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "", command_id: str = "") -> None:
-        """Answer a question that a step of the run asks; see `Coordinator.answer`. The run's coordinator finds it.
+        """Answer a question of the run or of one of its child runs; see `Coordinator.answer`.
 
-        A `command_id` of the caller's own makes it safe to ask again.
+        A request with a `command_id` is safe to repeat.
+        """
+        if not await self.has_command(run_id, command_id):
+            await self.answer_exactly(run_id, await self.question(run_id, question), answer, by=by, command_id=command_id)
+
+    async def question(self, run_id: str, question: str = "") -> WaitView:
+        """Return the open question of the run or its child runs that has this id or text, or the only one.
+
+        Raises AgentRaftError unless exactly one question matches.
         """
         await refuse_absent(self.logs, check_run_id(run_id))
         asking = await asking_run(self.logs, (await self._current(run_id)).state, question)
-        await self._answer(asking.run_id, lambda state: answer_command(state, answer, question, by), command_id)
+        question_id = open_question(asking, question)[1].hex()
+        return next(wait for wait in waits_of(asking) if wait.digest == question_id)
+
+    async def answer_exactly(self, run_id: str, asked: WaitView, answer: str, *, by: str = "", command_id: str = "") -> None:
+        """Answer the result of `question(run_id)`, and never another question. Raises AgentRaftError if it is no longer open."""
+        await self._answer(asked.run_id, lambda state: answer_command(state, answer, asked.digest, by), command_id)
+        if command_id and asked.run_id != run_id:  # so that a repeated request cannot answer the question of another child
+            await push(self.logs, run_id, _named(wake_command(), command_id))
+
+    async def has_command(self, run_id: str, command_id: str) -> bool:
+        """Return True if the run has received a command with this id. Always False for ""."""
+        if not command_id:
+            return False
+        await refuse_absent(self.logs, check_run_id(run_id))
+        waiting = {command.id for command in await self.store.inbox(run_id)}  # first: a command that leaves the inbox is in the log
+        return command_id in waiting or command_id in (await self._current(run_id)).state.commands
 
     async def endorse_answer(self, run_id: str, answer: str, *, question: str = "", by: str, command_id: str = "") -> frozenset[str]:
         """As `endorse`, for the answer to a question: everybody who would answer the same."""

@@ -12,7 +12,7 @@ from typing import Any, get_args
 from agentraft_ray.checkpoint.base import RunMeta, RunPart, RunPlace
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreUnavailable
 from agentraft_ray.ledger.views import RunPage, RunSummary
-from agentraft_ray.protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, decode_record
+from agentraft_ray.protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, abbreviated, decode_record
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.result import RunStatusName
 from agentraft_ray.runtime.run_log import RunLogs
@@ -122,7 +122,7 @@ def _of_ends(
         status=status,
         steps=steps,
         committed=steps if status == "succeeded" else committed,
-        waiting_for=parked if status == "waiting" else (),
+        waiting_for=tuple(map(abbreviated, parked)) if status == "waiting" else (),
         error=None if finished is None else _error_text(finished.error),
         records=meta.index,
         size_bytes=meta.size_bytes,

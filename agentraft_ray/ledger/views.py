@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -35,6 +36,7 @@ from agentraft_ray.protocol.records import (
     RunResumed,
     StepCommitted,
     SuspectCleared,
+    abbreviated,
     decode_record,
     in_words,
     verdict_in,
@@ -42,10 +44,12 @@ from agentraft_ray.protocol.records import (
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import RunResult, RunStatusName, last_error, standing_of
 from agentraft_ray.runtime.commands import is_undecided
+from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
+    "CHILD_RUNS_SHOWN_MAX",
     "STEPS_SHOWN_MAX",
     "CostView",
     "EntryView",
@@ -62,6 +66,7 @@ __all__ = [
     "run_view",
     "timeline",
     "verdict_view",
+    "waits_of",
 ]
 
 StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
@@ -81,7 +86,8 @@ class RunSummary:
     """One run on one line. Times are seconds since the epoch.
 
     `committed` = committed steps, of `steps`; None if they were not counted because the log is long. `error` also says why a log
-    cannot be read; then `pipeline` is "". `records` and `size_bytes` are those of its log.
+    cannot be read; then `pipeline` is "". `records` and `size_bytes` are those of its log. In a summary, long entries of
+    `waiting_for` are abbreviated; a `RunView` has them in full.
     """
 
     run_id: str
@@ -164,8 +170,9 @@ class NodeView:
 class WaitView:
     """What a person has to decide: whether an output may be committed (`about` "output", with its digest), or a step run; or what a step
     asks (`about` "question", with its id as `digest`). `options` = the answers that there are, () for any text. `form` = the JSON Schema of
-    the answer, None for a text."""
+    the answer, None for a text. `run_id` is the run that waits."""
 
+    run_id: str
     step: str
     about: Literal["output", "running", "question"]
     digest: str = ""
@@ -182,7 +189,8 @@ class RunView(RunSummary):
 
     `charged` = cost with reservations; `budget` = the limits that are set, by name. `inputs` is None where they are too large
     to show. `owner_alive` = the run has a coordinator with a live lease. `waits_since` = seconds since the epoch, 0 for one that does not
-    wait.
+    wait. `parent` is the id of the run that started this one. `child_waits` are the decisions that waiting child runs need, for at most
+    `CHILD_RUNS_SHOWN_MAX` of them at a time.
     """
 
     inputs: Any = None
@@ -196,6 +204,8 @@ class RunView(RunSummary):
     charged: CostView = CostView()
     budget: dict[str, float] = field(default_factory=dict)
     waits: tuple[WaitView, ...] = ()
+    child_waits: tuple[WaitView, ...] = ()
+    parent: str | None = None
     waits_since: float = 0.0
     graph: tuple[NodeView, ...] = ()
     steps_from: int = 0
@@ -273,6 +283,7 @@ def verdict_view(certificate: Certificate) -> VerdictView:
 
 
 STEPS_SHOWN_MAX = 500
+CHILD_RUNS_SHOWN_MAX = 25
 _INPUTS_BYTES_MAX = 64 * 1024
 _URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")  # the name for all repeats of one step
 
@@ -310,6 +321,7 @@ def run_view(fold: RunFold, meta: RunMeta, *, owner_alive: bool, steps_from: int
         charged=cost_view(state.charged),
         budget=_limits(policies.budget),
         waits=waits,
+        parent=task.parent or None,
         waits_since=0.0 if state.parked is None else state.waits_since,
         graph=tuple(_nodes(state, standing, waiting)),
         steps_from=steps_from,
@@ -323,18 +335,16 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
     for step in sorted(state.ready):
         if state.finished is not None and not is_undecided(state, state.plan.name(step)):
             continue
-        name = state.plan.name(step)
+        wait = partial(WaitView, run_id=state.run_id, step=state.plan.name(step))
         for key, asked in state.questions.get(step, {}).items():
             form = msgspec.json.decode(asked.form) if asked.form else None
-            found.append(WaitView(step=name, about="question", digest=key.hex(), question=asked.text, options=asked.options, form=form))
+            found.append(wait(about="question", digest=key.hex(), question=asked.text, options=asked.options, form=form))
         proposal = state.proposed.get(step)
         if proposal is not None and proposal.certificate is not None:
             output, verdict = proposal.output, verdict_view(proposal.certificate)
-            found.append(
-                WaitView(step=state.plan.name(step), about="output", digest=output.digest.hex(), size_bytes=output.size, verdict=verdict)
-            )
+            found.append(wait(about="output", digest=output.digest.hex(), size_bytes=output.size, verdict=verdict))
         elif state.plan.step(step).approve_before and (step, state.history(step).lineage) not in state.approved_to_run:
-            found.append(WaitView(step=state.plan.name(step), about="running"))
+            found.append(wait(about="running"))
     return tuple(found)
 
 
@@ -495,7 +505,9 @@ def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
     if record.question is not None:
         return {"detail": f"asks people: {record.question.text}"}
     if record.kind == "question" and record.stage == "ended":
-        return {"detail": f"received the answer to: {record.name}"}
+        return {"detail": f"received the answer to: {record.name}" + (" [...]" if len(record.name) >= MAX_NAME_CHARS else "")}
+    if record.stage == "reused" and record.error is not None:
+        return {"detail": f"{record.name} has already failed; its error was reused: {record.error.message}"}
     took = f" in {record.seconds:.3g} s"
     if record.error is not None:
         again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(record.stage, "")
@@ -535,6 +547,8 @@ def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
 
 
 def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
+    if record.kind == "wake":
+        return {"detail": "a child run received a command"}
     who = f" by {record.by}" if record.by else ""
     note = f": {record.note}" if record.note else ""
     return {"detail": record.kind + who + note + ("" if record.applied else " (no effect)")}
@@ -542,7 +556,7 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
 
 def _parked(_: Plan, record: RunParked) -> dict[str, Any]:
     since = time.strftime(", since %Y-%m-%d %H:%M:%S UTC", time.gmtime(record.since)) if record.since else ""
-    return {"detail": in_words(record.reasons) + since}
+    return {"detail": in_words(map(abbreviated, record.reasons)) + since}
 
 
 def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:
@@ -553,7 +567,7 @@ def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:
 def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
     anew = ", ".join(plan.name(step) for step in record.steps)
     said = [f"by {record.by}" if record.by else "", f"{anew} starts again" if anew else "", "with another budget" if record.budget else ""]
-    return {"detail": ", ".join(filter(None, said))}
+    return {"detail": ", ".join(filter(None, [*said, "without replaying calls" if record.is_fresh else ""]))}
 
 
 def _nothing(_: Plan, record: Record) -> dict[str, Any]:  # noqa: ARG001

@@ -17,6 +17,7 @@ from agentraft_ray.protocol.records import (
     RunReopened,
     StepCommitted,
     SuspectCleared,
+    abbreviated,
     verdict_in,
 )
 from agentraft_ray.protocol.state import RunState
@@ -62,7 +63,7 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
             detail = f"{record.kind} {record.id}" + ("" if record.applied else " (no effect)")
             return [Announce("command_taken", record.step, 0, position, 0, detail=detail, at=record.at)]
         case RunParked():
-            return [Announce("run_parked", -1, 0, position, 0, detail="; ".join(record.reasons), at=record.at)]
+            return [Announce("run_parked", -1, 0, position, 0, detail="; ".join(map(abbreviated, record.reasons)), at=record.at)]
         case RunReopened():
             return [Announce("run_reopened", -1, 0, position, 0, detail=f"by {record.by}" if record.by else "", at=record.at)]
         case RunFinished():

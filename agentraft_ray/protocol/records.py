@@ -47,6 +47,7 @@ __all__ = [
     "TaskRecord",
     "Wait",
     "WaitKind",
+    "abbreviated",
     "decode_record",
     "encode_record",
     "is_for_people",
@@ -373,6 +374,15 @@ def in_words(reasons: Iterable[str]) -> str:
     'a coordinator to resume it'
     """
     return "; ".join("a coordinator to resume it" if reason == "drained" else reason for reason in reasons)
+
+
+def abbreviated(text: str, max_chars: int = 500) -> str:
+    """Shorten a text for a list, event or log line, and mark the cut. Never use this for the text that a human decides on.
+
+    >>> abbreviated("Pay 12,000 to ACME?", 6)
+    'Pay 12 [... 13 more characters]'
+    """
+    return text if len(text) <= max_chars else f"{text[:max_chars]} [... {len(text) - max_chars:,} more characters]"
 
 
 def needs_operator(waits: Iterable[Wait]) -> bool:

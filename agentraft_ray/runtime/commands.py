@@ -20,7 +20,7 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce, CommandReceived
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import Question, RunAdmitted, RunReopened, encode_record
+from agentraft_ray.protocol.records import Question, RunAdmitted, RunReopened, abbreviated, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.run_log import RunLogs, append_entry
@@ -29,6 +29,7 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = [
     "BY_PARENT",
+    "MAX_ANSWER_CHARS",
     "answer_command",
     "approval_command",
     "asking_run",
@@ -37,14 +38,16 @@ __all__ = [
     "command_event",
     "end_unattended",
     "is_undecided",
+    "open_question",
     "push",
     "reopen",
+    "wake_command",
 ]
 
 _log = logging.getLogger("agentraft_ray")
 
 _TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
-_MAX_ANSWER_CHARS = 100_000
+MAX_ANSWER_CHARS = 100_000
 
 BY_PARENT = "its parent"
 """The author of the command that cancels a child run when its parent ends."""
@@ -70,8 +73,13 @@ async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bo
     is_pushed = await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
     if is_pushed and wakes_parent and isinstance(first, RunAdmitted) and first.task.parent:
         with contextlib.suppress(RunNotFound, RunExpired):
-            await push(logs, first.task.parent, Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake"))))
+            await push(logs, first.task.parent, wake_command())
     return is_pushed
+
+
+def wake_command() -> Command:
+    """Return a command that resumes the steps of a run that are waiting for its child runs."""
+    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake")))
 
 
 def _place(command: Command) -> bytes:
@@ -135,22 +143,29 @@ def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Qu
     return [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
 
 
-def answer_command(state: RunState, answer: str, question: str, by: str, *, endorses: str = "") -> Command:
-    """Answer a question that a step asks now: the only one, or that with this id or text. `endorses` = the kind of a command that only says
-    who would answer so.
+def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
+    """Return the step, id and record of the open question with this id or text, or of the only one if `question` is "".
 
-    Raises AgentRaftError if no step asks it, or the answer is not allowed.
+    Raises AgentRaftError unless exactly one question matches.
     """
     asked, found = _open_questions(state, ""), _open_questions(state, question)
     if state.finished is not None or not found:
         raise AgentRaftError(f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; read the run first")
     if len(found) > 1:
-        texts = "; ".join(f"{name.hex()} {one.text!r:.100}" for _, name, one in found)
+        texts = "; ".join(f"{name.hex()} {abbreviated(one.text, 100)!r}" for _, name, one in found)
         raise AgentRaftError(f"run {state.run_id} asks several questions; name one by its id: {texts}")
-    step, name, asked_for = found[0]
+    return found[0]
+
+
+def answer_command(state: RunState, answer: str, question: str, by: str, *, endorses: str = "") -> Command:
+    """Return the command that answers a question; see `open_question`. With `endorses`, it has that kind and only records a vote.
+
+    Raises AgentRaftError if no step asks the question, or the answer is not allowed.
+    """
+    step, name, asked_for = open_question(state, question)
     answer = plain_text(answer)
-    if len(answer) > _MAX_ANSWER_CHARS or (asked_for.options and answer not in asked_for.options):
-        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {_MAX_ANSWER_CHARS:,} characters"
+    if answer not in asked_for.options and (asked_for.options or len(answer) > MAX_ANSWER_CHARS):
+        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {MAX_ANSWER_CHARS:,} characters"
         raise AgentRaftError(f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not {answer!r:.100}")
     about = digest_of_parts(name, answer.encode()) if endorses else name
     body = _Body(endorses or "answer", step, state.history(step).lineage, about, plain_text(by, _TEXT_CHARS_MAX), answer)
@@ -289,7 +304,7 @@ def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
 def _refuse_unfailed(state: RunState) -> None:
     run_id, finished = state.run_id, state.finished
     if finished is None and state.parked is not None:
-        waits = "; ".join(map(str, state.parked))
+        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
         raise AgentRaftError(f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id)
     if finished is None:
         raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)

@@ -44,7 +44,7 @@ from agentraft_ray.protocol.messages import (
     VerdictReturned,
     Verify,
 )
-from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, in_words
+from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted, Wait, abbreviated, in_words
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits
 from agentraft_ray.runtime.commands import cancel_children, command_event
@@ -173,7 +173,13 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
     about = {"run_id": run_id}
     if isinstance(record, RunParked):
         is_trouble = any(wait.kind == "verifier" for wait in record.waits)
-        _log.log(logging.WARNING if is_trouble else logging.INFO, "run %s waits for %s", run_id, in_words(record.reasons), extra=about)
+        _log.log(
+            logging.WARNING if is_trouble else logging.INFO,
+            "run %s waits for %s",
+            run_id,
+            in_words(map(abbreviated, record.reasons)),
+            extra=about,
+        )
     elif record.outcome == "failed" and record.error is not None:
         _log.warning("run %s failed: %s: %s", run_id, record.error.kind, record.error.message, extra=about)
 

@@ -19,7 +19,20 @@ from agentraft_ray.ledger import Ledger
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.serve.schemas import Refusal
 
-__all__ = ["SCOPES", "VISITOR", "Approval", "Approvers", "Principal", "Scope", "Tokens", "answer", "approve", "new_token", "read_tokens"]
+__all__ = [
+    "SCOPES",
+    "VISITOR",
+    "Approval",
+    "Approvers",
+    "Principal",
+    "Scope",
+    "Tokens",
+    "answer",
+    "approve",
+    "new_token",
+    "read_tokens",
+    "refuse_pipeline",
+]
 
 Scope = Literal["read", "submit", "operate"]
 SCOPES: tuple[Scope, ...] = get_args(Scope)
@@ -158,17 +171,30 @@ async def approve(ledger: Ledger, approvers: Approvers, run_id: str, step: str, 
     return 0
 
 
-async def answer(ledger: Ledger, approvers: Approvers, run_id: str, said: str, *, question: str, by: str, command_id: str) -> int:
-    """Answer a question of a step, as soon as enough people say the same; how many are missing. Raises as `approve` does."""
-    view = await ledger.view(run_id, steps_count=0)
-    asked = next((wait for wait in view.waits if wait.about == "question" and question in ("", wait.digest, wait.question)), None)
-    if asked is not None:
-        output = {"question": asked.question, "answer": said}
-        needed = await approvers.needed(Approval(by=by, run_id=run_id, pipeline=view.pipeline, step=asked.step, output=output))
-        if needed > 1:
-            endorsement = command_id and f"{command_id}-endorse"
-            people = await ledger.endorse_answer(run_id, said, question=question, by=by, command_id=endorsement)
-            if len(people) < needed:
-                return needed - len(people)
-    await ledger.answer(run_id, said, question=question, by=by, command_id=command_id)
+async def answer(ledger: Ledger, approvers: Approvers, run_id: str, said: str, *, question: str, who: Principal, command_id: str) -> int:
+    """Answer a question of a run or of its child runs once enough humans give the same answer. Return how many are still missing.
+
+    The rules are those of the run that asks, so answering through a parent allows nothing that answering the child would not.
+    Raises as `approve` does.
+    """
+    if await ledger.has_command(run_id, command_id):
+        return 0
+    asked = await ledger.question(run_id, question)
+    pipeline = (await ledger.summary(asked.run_id)).pipeline
+    refuse_pipeline(who, pipeline)
+    output = {"question": asked.question, "answer": said}
+    needed = await approvers.needed(Approval(by=who.name, run_id=asked.run_id, pipeline=pipeline, step=asked.step, output=output))
+    if needed > 1:
+        endorsement = command_id and f"{command_id}-endorse"
+        people = await ledger.endorse_answer(asked.run_id, said, question=asked.digest, by=who.name, command_id=endorsement)
+        missing = needed - len({person.casefold() for person in people})
+        if missing > 0:
+            return missing
+    await ledger.answer_exactly(run_id, asked, said, by=who.name, command_id=command_id)
     return 0
+
+
+def refuse_pipeline(who: Principal, pipeline: str) -> None:
+    """Raise Refusal if the client's token is restricted to other pipelines."""
+    if not who.may_use(pipeline):
+        raise Refusal(403, "pipeline", f"token {who.name!r} is for runs of {', '.join(sorted(who.pipelines))}, not of {pipeline!r:.200}")

@@ -23,6 +23,7 @@ from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.serve.auth import Principal, Scope
 from agentraft_ray.serve.schemas import Refusal
 from agentraft_ray.serve.services import Services
+from agentraft_ray.verifier.untrusted_text import coded, written_out
 
 __all__ = ["PATH", "McpEndpoint"]
 
@@ -154,8 +155,9 @@ class McpEndpoint:
                 value = output.value
                 return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), found | {"output": value}
             case "running" | "waiting":
-                waits = f"waits for {', '.join(run.waiting_for)}" if run.waiting_for else "is running"
-                return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {"waiting_for": list(run.waiting_for)}
+                waiting_for = (await self._services.ledger.view(run.run_id, steps_count=0)).waiting_for  # a summary abbreviates them
+                waits = f"waits for {written_out(', '.join(waiting_for), coded)}" if waiting_for else "is running"
+                return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {"waiting_for": list(waiting_for)}
             case _:
                 return run.error or run.status, found | {"error": run.error}
 

@@ -23,7 +23,7 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.result import RunStatusName
 from agentraft_ray.runtime.observers import place_of
-from agentraft_ray.serve.auth import Principal, Scope, answer, approve
+from agentraft_ray.serve.auth import Principal, Scope, answer, approve, refuse_pipeline
 from agentraft_ray.serve.schemas import (
     Accepted,
     AnswerRequest,
@@ -109,10 +109,10 @@ async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Princip
     return who
 
 
-def refuse_pipeline(who: Principal, pipeline: str) -> None:
-    """Raise Refusal where the token of who asks is for other pipelines."""
-    if not who.may_use(pipeline):
-        raise Refusal(403, "pipeline", f"token {who.name!r} is for runs of {', '.join(sorted(who.pipelines))}, not of {pipeline!r:.200}")
+async def _notify(services: Services, run_id: str) -> None:
+    """Have the owner of a run read its inbox soon. A child run continues only when its ancestors do, so notify them too."""
+    for one in (run_id, *await services.ledger.ancestors(run_id)):
+        await services.host.look(one)
 
 
 Decider = Annotated[Principal, Depends(_decider)]
@@ -293,7 +293,7 @@ async def approve_step(
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     command_id = key_id(who, idempotency_key, "approve", run_id)
     missing = await approve(services.ledger, services.approvers, run_id, decision.step, command_id=command_id, **words)
-    await services.host.look(run_id)
+    await _notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
 
@@ -302,7 +302,7 @@ async def deny_step(run_id: RunPath, decision: Decision, services: Serving, who:
     """Refuse it: the output is discarded and the step tries again, within its retries; refusing to start a step ends the run."""
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     await services.ledger.deny(run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **words)
-    await services.host.look(run_id)
+    await _notify(services, run_id)
     return Done(run_id=run_id)
 
 
@@ -310,11 +310,11 @@ async def deny_step(run_id: RunPath, decision: Decision, services: Serving, who:
 async def answer_question(
     run_id: RunPath, said: AnswerRequest, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None
 ) -> Done:
-    """Answer a question that a step of the run asks: `question` is the `digest` that the run shows with it. The first answer counts; where
-    several people must decide, the first one that enough of them give."""
-    words = {"question": said.question, "by": who.name, "command_id": key_id(who, idempotency_key, "answer", run_id)}
-    missing = await answer(services.ledger, services.approvers, run_id, said.answer, **words)
-    await services.host.look(run_id)
+    """Answer a question of the run or of one of its child runs. `question` is the `digest` that the run shows with it. The first answer
+    counts; if several reviewers must decide, the first answer that enough of them give. The rules of the run that asks apply."""
+    command_id = key_id(who, idempotency_key, "answer", run_id)
+    missing = await answer(services.ledger, services.approvers, run_id, said.answer, question=said.question, who=who, command_id=command_id)
+    await _notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
 
@@ -333,14 +333,15 @@ async def cancel_run(run_id: RunPath, services: Serving, who: Decider, idempoten
     command_id = key_id(who, idempotency_key, "cancel", run_id)
     is_ended = await services.ledger.cancel(run_id, by=who.name, command_id=command_id)
     if not is_ended:
-        await services.host.look(run_id)
+        await _notify(services, run_id)
     return Done(run_id=run_id, is_ended=is_ended)
 
 
 @run_router.post("/{run_id}/retry", status_code=202, response_model=Forked, responses=problems(404, 409, 410))
 async def retry_run(run_id: RunPath, services: Serving, who: Decider, asked: Retrying | None = None) -> Forked:
     """Try a run again that has failed or was cancelled: under its own id and keys, from where it failed, with fresh retries."""
-    await services.ledger.retry(run_id, budget=budget_of(asked.budget if asked is not None else {}), by=who.name)
+    asked = asked or Retrying.model_validate({})
+    await services.ledger.retry(run_id, budget=budget_of(asked.budget), by=who.name, fresh=asked.fresh)
     return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
 

@@ -25,6 +25,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.ledger import NodeView
+from agentraft_ray.runtime.commands import MAX_ANSWER_CHARS
 
 __all__ = [
     "PROBLEM_JSON",
@@ -155,8 +156,8 @@ class Decision(_Body):
 class AnswerRequest(_Body):
     """The answer to a question of a run: one of its options, or any text where it has none."""
 
-    answer: str = Field(max_length=_NOTE_CHARS_MAX)
-    question: str = Field("", max_length=_NOTE_CHARS_MAX, description="its id or text, where the run asks several")
+    answer: str = Field(max_length=MAX_ANSWER_CHARS)
+    question: str = Field("", description="its id or text, where the run asks several")
 
 
 class Label(_Body):
@@ -179,6 +180,7 @@ class Retrying(_Body):
     """Another try of a run that has failed."""
 
     budget: dict[str, float] = Field({}, description="limits that replace those of the run: attempts, tokens, usd, seconds")
+    fresh: bool = Field(False, description="replay no recorded call of the failed step; its effects still do not run again")
 
 
 class Accepted(BaseModel):

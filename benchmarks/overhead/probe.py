@@ -340,7 +340,7 @@ def _baseline(bench: _Bench, steps: int) -> tuple[str, RunOnce]:
         task = Task("measure", id=run_id)
         history: list[tuple[str, object]] = []
         for index, step in enumerate(pipeline.steps):
-            output = await step(StepContext(task=task, outputs=dict(history), run_id=run_id, step_name=step.name))
+            output = await step.fn(StepContext(task=task, outputs=dict(history), run_id=run_id, step_name=step.name))  # type: ignore[arg-type]
             verdict = await verifier.verify(VerifyInput(task, step, output, history))
             if client is not None:
                 checkpoint = Checkpoint(run_id, index, step.name, output, 0, verdict.to_dict())

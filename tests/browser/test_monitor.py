@@ -109,6 +109,25 @@ def test_a_question_of_a_step_is_answered_from_the_page(page: Page, serve: Calla
     page.until("return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')")
 
 
+def test_question_of_child_is_answered_on_parent_page(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(pipelines={"trips": "tests.serve.served:trips"})
+    threaded.run(threaded.server.submit("trips", run_id="trip"))
+    page.driver.get(threaded.server.address.link)
+    page.click("a[data-run='trip']")
+    page.says("in child run trip.1.")
+    page.click(".wait .answer")
+    page.until("return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')")
+
+
+def test_long_question_is_shown_in_full(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(pipelines={"wordy": "tests.serve.served:wordy"})
+    threaded.run(threaded.server.submit("wordy", run_id="long", goal="line\u202e\u3164\n", inputs={"times": 2_000}))
+    page.driver.get(threaded.server.address.link)
+    page.click("a[data-run='long']")
+    page.says("ask asks")
+    assert page.js("return document.querySelector('.question').innerText") == "line[U+202E][U+3164]\n" * 2_000 + " The end?"
+
+
 def test_an_answer_of_several_parts_is_filled_in(page: Page, serve: Callable[..., Threaded]) -> None:
     threaded = serve()
     threaded.run(threaded.server.submit("parcels", run_id="parcel"))

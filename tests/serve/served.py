@@ -20,6 +20,7 @@ from agentraft_ray import (
     Pipeline,
     Step,
     StepContext,
+    Task,
     VerificationResult,
     VerifyInput,
 )
@@ -69,6 +70,8 @@ class Parcel:
 
 
 parcels = Pipeline([Step("send", lambda ctx: f"sent: {ctx.ask('Where to?', schema=Parcel)}")], name="parcels")
+trips = Pipeline([Step("plan", lambda ctx: ctx.run(tickets, Task("tickets")))], name="trips")
+wordy = Pipeline([Step("ask", lambda ctx: len(ctx.ask(ctx.task.goal * ctx.task.inputs["times"] + " The end?")))], name="wordy")
 quick = Pipeline([Step(f"s{number}", lambda ctx: ctx.step_name) for number in range(3)], name="quick")
 echo = Pipeline([Step("echo", lambda ctx: ctx.task.inputs["text"])], name="echo")
 slow = Pipeline([Step("before", lambda ctx: 1), Step("wait", wait), Step("after", lambda ctx: 2)], name="slow")

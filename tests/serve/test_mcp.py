@@ -68,3 +68,10 @@ async def test_large_output_is_returned_in_marked_parts() -> None:
         assert (await client.call_tool("look_at_run", {"run_id": "large", "start": -1})).is_error
     assert "output" not in results[0].structured_content
     assert "".join(result.structured_content["output_part"] for result in results) == text
+
+
+async def test_long_question_is_returned_in_full() -> None:
+    async with served(tokens=TOKENS, pipelines={"wordy": "tests.serve.served:wordy"}) as server, agent(server, BOSS) as client:
+        result = await client.call_tool("wordy", {"goal": "word\u202e ", "inputs": {"times": 2_000}})
+        assert result.structured_content["waiting_for"] == ["answer:ask: " + "word\u202e " * 2_000 + " The end?"]
+        assert "word[U+202E] " * 2_000 + " The end?" in result.content[0].text

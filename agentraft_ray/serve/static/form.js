@@ -19,7 +19,7 @@ export function formOf(schema) {
 function inputOf(part, name) {
   const values = part.enum ?? (part.type === "boolean" ? [true, false] : null);
   if (values) return h("select", { "aria-label": name }, ["", ...values].map((value) => h("option", {}, String(value))));
-  return h("input", { type: part.format === "date" ? "date" : (TYPES[part.type] ?? "text"), step: "any", maxlength: 2000, "aria-label": name });
+  return h("input", { type: part.format === "date" ? "date" : (TYPES[part.type] ?? "text"), step: "any", maxlength: 100000, "aria-label": name });
 }
 
 // What is no text is written as JSON; what is neither goes as it is, and the step says what is wrong with it.

@@ -10,6 +10,11 @@ const ENTRIES_SHOWN = 200; // at first, and further ones at a time
 const ENTRIES_SHOWN_MAX = 1000; // of a log that grows; earlier ones that were requested stay
 const PAGE = 1000;
 const ENDED = new Set(["succeeded", "failed", "cancelled"]);
+const REASON_CHARS = 500;
+
+// The questions are shown in full below the facts.
+const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
+const keyOf = (wait) => `${wait.run_id} ${wait.step}${wait.about === "question" ? wait.digest : ""}`;
 
 export async function runPage(main, signal, runId) {
   const page = new RunPage(main, signal, runId);
@@ -32,7 +37,7 @@ class RunPage {
     this.shownFrom = 0; // positions in the log: the first shown record
     this.nextPosition = null; // and the one after the last
     this.keepsEarlier = false;
-    this.answered = new Map(); // step -> the digest that was decided about, until the log has it
+    this.answered = new Map(); // keyOf(wait) -> the digest that was decided about, until the log has it
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
       this.head, this.waits,
@@ -134,7 +139,8 @@ class RunPage {
       ["used", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "rollback")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
       Object.keys(run.budget).length ? ["budget", Object.entries(run.budget).map(([name, limit]) => `${number(limit, 2)} ${name}`).join(", ")] : null,
       run.forked_from ? ["forked from", h("a", { href: `#/run/${run.forked_from}` }, run.forked_from)] : null,
-      run.waiting_for.length ? ["waits for", run.waiting_for.map(reason).join("; ") + (run.waits_since ? `, since ${clock(run.waits_since)}` : "")] : null,
+      run.parent ? ["parent", h("a", { href: `#/run/${run.parent}` }, run.parent)] : null,
+      run.waiting_for.length ? ["waits for", run.waiting_for.map(reason).map(abbreviated).join("; ") + (run.waits_since ? `, since ${clock(run.waits_since)}` : "")] : null,
       run.status === "running" && !run.owner_alive ? ["owner", "none now; a server or cluster that serves its pipeline resumes it"] : null,
     ].filter(Boolean);
     const mayOperate = session.may("operate");
@@ -151,8 +157,8 @@ class RunPage {
   }
 
   drawWaits() {
-    const open = this.run.waits.filter((wait) => this.answered.get(wait.about === "question" ? wait.step + wait.digest : wait.step) !== (wait.digest || "running"));
-    const key = open.map((wait) => wait.step + wait.digest).join();
+    const open = [...this.run.waits, ...this.run.child_waits].filter((wait) => this.answered.get(keyOf(wait)) !== (wait.digest || "running"));
+    const key = open.map((wait) => keyOf(wait) + wait.digest).join();
     if (key === this.waitsKey) return; // keep a field while a person types into it
     this.waitsKey = key;
     replace(this.waits, open.map((wait) => this.waitBox(wait)));
@@ -162,8 +168,8 @@ class RunPage {
     const answer = async (said, button) => {
       button.disabled = true;
       try {
-        const { missing } = await post(`${this.path}/answer`, { answer: said, question: wait.digest });
-        this.answered.set(wait.step + wait.digest, wait.digest);
+        const { missing } = await post(`${pathOf(wait.run_id)}/answer`, { answer: said, question: wait.digest });
+        this.answered.set(keyOf(wait), wait.digest);
         toast(missing ? `noted, and ${missing} more of you must say the same` : "answered");
         this.drawWaits();
         this.readNew();
@@ -177,11 +183,17 @@ class RunPage {
       ? wait.options.map((option) => h("button", { type: "button", class: "answer", onclick: (event) => answer(option, event.currentTarget) }, option))
       : [...form.inputs, h("button", { type: "button", class: "main answer", onclick: (event) => answer(form.answer(), event.currentTarget) }, "Answer")];
     return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, `${wait.step} asks`), h("p", { class: "goal" }, wait.question), session.may("operate") ? h("div", { class: "row" }, buttons) : null);
+      h("h2", {}, `${wait.step} asks`), this.childLink(wait), h("p", { class: "goal question" }, wait.question),
+      session.may("operate") ? h("div", { class: "row" }, buttons) : null);
+  }
+
+  childLink(wait) {
+    return wait.run_id === this.runId ? null : h("p", { class: "dim" }, "in child run ", h("a", { class: "child", href: `#/run/${wait.run_id}` }, wait.run_id));
   }
 
   waitBox(wait) {
     if (wait.about === "question") return this.questionBox(wait);
+    if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} waits for your approval`), this.childLink(wait));
     const output = this.outputBox(wait.about === "output" ? { step: wait.step } : { position: 0 });
     const note = h("input", { type: "text", placeholder: "a note; a denial's note is the hint for the next attempt", maxlength: 2000, "aria-label": "Note" });
     const decide = async (kind, button) => {
@@ -190,7 +202,7 @@ class RunPage {
       button.disabled = true;
       try {
         const { missing } = await post(`${this.path}/${kind}`, { step: wait.step, note: note.value, ...(wait.digest ? { digest } : {}) });
-        this.answered.set(wait.step, wait.digest || "running");
+        this.answered.set(keyOf(wait), wait.digest || "running");
         toast(missing ? `${wait.step}: noted, and ${`${missing} more of you`} must approve it` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
         this.drawWaits();
         this.readNew();
