@@ -68,12 +68,14 @@ class EffectHistory:
     Attributes:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
+        started: The ids of the effects that this execution has started.
     """
 
     def __init__(self, execution: Execution, known: Sequence[KnownEffect]) -> None:
         self._execution = execution
         self.earlier = [effect for effect in known if not effect.path]
         self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
+        self.started: set[bytes] = set()
         self._unrequested = {effect.id: effect for effect in known if effect.path and not effect.has_failed}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for effect in self._unrequested.values():
@@ -170,7 +172,7 @@ class EffectCall(_RunOnce):
                 if self.effect.is_idempotent or _was_not_sent(result.outage):
                     await self.wait_out(result, backoff)
             elif result.is_running:
-                await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S))
+                await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
             else:
                 record = await self.bridge.on_host(execution.read(result.position))
                 outcome = await self._resolve(record, result)
@@ -214,6 +216,7 @@ class EffectCall(_RunOnce):
                     raise asyncio.CancelledError
                 await bridge.on_host(execution.stop())
             execution.pin_open_calls(scope)
+            self.history.started.add(self.effect.id)
             try:
                 outcome = await self.attempt(self.spec.fn)
             except BaseException as error:

@@ -7,7 +7,7 @@ import logging
 import random
 from collections import deque
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import NamedTuple, NoReturn, Protocol
 
@@ -368,11 +368,15 @@ class Execution:
         finally:
             wait.cancel()
 
-    async def wait_for_others(self, scope: Scope, delay_s: float) -> None:
-        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so block too."""
+    async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
+        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so block too.
+
+        Unless the other call belongs to this execution, the step's timeout clock stops: that call has its own time limit.
+        """
         if self._paused:
             await self.wait_outside(scope, next(iter(self._paused.values())))
-        await self.sleep(delay_s)
+        with nullcontext() if is_ours else self._owner.clock_stopped():
+            await self.sleep(delay_s)
 
     async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
         """Block a call until the step is suspended, which happens when all its other calls have finished or are blocked too."""
