@@ -116,11 +116,23 @@ class AgentRun:
         self._failures: list[bytes] = []
         self._feedback_number = -1  # of the latest rejection that is in the conversation
 
-    def nested(self, name: str) -> AgentRun:
-        """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints."""
-        run = AgentRun(self.ctx, name)
-        run._shared, run._is_main = self._shared, False
+    def nested(self, name: str, state: AgentState | None = None) -> AgentRun:
+        """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints.
+
+        It shares this run's state unless it has a `state` of its own.
+        """
+        run, shared = AgentRun(self.ctx, name), self._shared
+        run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable), False
         return run
+
+    def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
+        """Return a context manager that keeps the tools of this run from executing, if its state is mutable."""
+        state = self._shared.state
+        return self._tool_lock if state is not None and state.is_mutable else contextlib.nullcontext()
+
+    async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
+        """Return the result of a callback outside any turn, such as an input guardrail; see `Turn.call`."""
+        return await Turn(self, self._scope, is_first=False).call(name, fn, key=key)
 
     def next_turn(self) -> Turn:
         """Start the next turn: one model call and the tool calls that it requests. The previous turn must be finished."""
@@ -236,10 +248,22 @@ class Turn:
             finally:
                 _enclosing.reset(token)
 
-        async with run._tool_lock if shared.state is not None and shared.state.is_mutable else contextlib.nullcontext():
+        async with run.exclusive():
             state: TrackedState | None = None if shared.state is None else _StateOfCall(shared, shared.state)
             spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state)
             result: T | str = await self._invoke(scope, spec, effect)
+        return result
+
+    async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
+        """Return the result of a callback such as a hook or a guardrail, from the journal or from `fn`, which returns plain data.
+
+        Its changes to the run's state are restored on replay. Concurrent calls with the same name need different keys.
+        """
+        shared = self._run._shared
+        scope = self._scope.child(b"callback", name.encode(), key.encode())
+        async with self._run.exclusive():
+            state = None if shared.state is None else _StateOfCall(shared, shared.state)
+            result: T = await self._invoke(scope, CallSpec(name=_label(name), fn=_as_async(fn), state=state))
         return result
 
     def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:

@@ -1,118 +1,201 @@
-"""OpenAI Agents SDK: an `Agent` as a step. Every answer of a model and every use of a function tool is recorded."""
+"""The adapter for the OpenAI Agents SDK.
+
+`openai_run`, `openai_model` and `openai_tools` list the private parts of the SDK that they use. This module reads `_agent_instance`.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import copy
-import inspect
+import base64
+import functools
+import operator
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any
 
-from agents import Agent, FunctionTool, Handoff, Model, ModelProvider, ModelResponse, ModelSettings, MultiProvider, RunConfig, Runner
-from agents.retry import ModelRetrySettings
-from pydantic import TypeAdapter
-from pydantic_core import to_jsonable_python
+import agents
+from agents import Agent, AgentOutputSchema, AgentOutputSchemaBase, FunctionTool, RunConfig, RunErrorHandlers, RunHooks, StreamEvent
+from agents.run import DEFAULT_MAX_TURNS
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, prompt_of, recorded, step_function
+from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.agents.openai_run import Run, StepSettings, check_agent, check_options, handoff_target, install_runner
+from agentraft_ray.agents.openai_tools import awaited
+from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents.state import AgentState
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["openai_agents"]
 
-_RESPONSE: TypeAdapter[ModelResponse] = TypeAdapter(ModelResponse)
-_ASKED = inspect.signature(Model.get_response)
 
+def openai_agents(
+    agent: Agent[Any],
+    prompt: Prompt = prompt_parts,
+    *,
+    context: Any = None,
+    max_turns: int | None = DEFAULT_MAX_TURNS,
+    hooks: RunHooks[Any] | None = None,
+    run_config: RunConfig | None = None,
+    error_handlers: RunErrorHandlers[Any] | None = None,
+    previous_response_id: str | Callable[[StepContext], str | None] | None = None,
+    auto_previous_response_id: bool = False,
+    on_stream: Callable[[StreamEvent], object] | None = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    returns: Any = None,
+    session: None = None,
+    conversation_id: None = None,
+) -> StepFunction:
+    """Return a step function that runs an OpenAI Agents SDK agent and returns its final output.
 
-def openai_agents(agent: Agent[Any], prompt: Prompt = prompt_of, **options: Any) -> StepFunction:
-    """A step that runs `agent`: ``Step("research", openai_agents(agent))``. Its output is the final output of the agent.
+    Model calls, function tools, MCP tools, handoffs, guardrails, hooks, `is_enabled` and `needs_approval` are journaled, so they do not run
+    again when the step resumes. The same holds for agents that run inside them, through `as_tool` or `Runner`. A tool call that needs
+    approval waits for a human. A tripped input guardrail and an exceeded `max_turns` fail the step without a retry.
 
-    `prompt` makes the user's message of the step's context. `options` go to ``Runner.run``, such as ``max_turns=`` or ``run_config=``. A
-    tool that needs approval waits for a person. Traces are not sent to OpenAI, unless a `run_config` of yours says so.
+    Sessions, `conversation_id`, sandboxes, tools with a local executor (shell, computer, patch and custom tools), hosted MCP tools that
+    need approval, and handoffs without a fixed target are rejected.
+
+    Args:
+        agent: The starting agent. It is not modified.
+        prompt: Builds the input from the step's context: a string, a list of strings and `File` objects, or a list of input items.
+        context: A factory for the SDK's context object, which takes the step's context or no argument. Changes to the object are restored
+            on replay. An object that is passed directly is shared by all runs and must not change.
+        max_turns: The maximum number of model calls of the top-level run, or None for no limit.
+        hooks: The SDK's run hooks.
+        run_config: The SDK's run configuration. Without one, tracing is disabled. Replayed calls are never traced again.
+        error_handlers: The SDK's error handlers.
+        previous_response_id: The response to continue from, or a function that takes the step's context and returns it.
+        auto_previous_response_id: Whether each request refers to the previous response instead of repeating the conversation.
+        on_stream: If set, the agent runs in streaming mode, and this sync or async function receives each event. A replayed response has
+            no delta events.
+        effects: The names of the tools that must not run twice. An approved tool call is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        returns: The type of the output. The default is the union of the output types of the agent and its handoff targets.
+        session: Not supported.
+        conversation_id: Not supported.
+
+    Returns:
+        The function for a `Step`.
+
+    Raises:
+        InvalidConfig: The agent or an option is not supported, or `effects` or `repeatable` names an unknown tool.
     """
-    config = options.pop("run_config", None) or RunConfig(tracing_disabled=True)
-    settings = (config.model_settings or ModelSettings()).resolve(ModelSettings(retry=ModelRetrySettings(max_retries=0)))
-    config = replace(config, model_settings=settings, model_provider=_RecordedProvider(config.model_provider))
-    if isinstance(config.model, Model):
-        config = replace(config, model=_recorded_model(config.model))
-    starts = _recorded_agent(agent, {})
+    if not isinstance(agent, Agent):
+        raise InvalidConfig(f"agent must be an agents.Agent, got {type(agent).__name__}.")
+    default_config = RunConfig()
+    config = RunConfig(**run_config) if isinstance(run_config, dict) else run_config or replace(default_config, tracing_disabled=True)
+    check_options(config, session, conversation_id)
+    _check_agents(_reachable(agent, through_tools=True), effects, repeatable)
+    options = {"max_turns": max_turns, "hooks": hooks, "error_handlers": error_handlers}
 
-    async def run(ctx: StepContext) -> Any:
-        texts = [prompt(ctx), correction(ctx)]
-        asked: Any = [{"role": "user", "content": text} for text in texts if text is not None]
-        result = await Runner.run(starts, asked, run_config=config, **options)
-        while result.interruptions:
-            state, pending = result.to_state(), result.interruptions
-            answers = await asyncio.gather(*(may_call(ctx, str(one.tool_name), one.arguments or "") for one in pending))
-            for one, is_approved in zip(pending, answers, strict=True):
-                (state.approve if is_approved else state.reject)(one)
-            result = await Runner.run(starts, state, run_config=config, **options)
-        return result.final_output
+    async def run_agent(ctx: StepContext) -> Any:
+        state = AgentState.create(context, ctx, "context")
+        journal = AgentRun(ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable)
+        own_config = replace(config, group_id=config.group_id or ctx.run_id)  # also keeps the prompt cache key stable on replay
+        live_trace = own_config if not config.tracing_disabled and await _is_replay(journal) else None
+        run = Run(journal, state.value, StepSettings(frozenset(effects), default_config, live_trace))
+        response_id = previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
+        chaining = {"previous_response_id": response_id, "auto_previous_response_id": auto_previous_response_id}
+        return await _final_output(run, agent, _input(prompt(ctx)), {**options, **chaining, "run_config": own_config}, on_stream)
 
-    return step_function(run, f"the agent {agent.name!r}", agent.output_type if isinstance(agent.output_type, type) else Any)
-
-
-class _RecordedProvider(ModelProvider):  # type: ignore[misc]
-    """Finds models by name, as `provider` does."""
-
-    def __init__(self, provider: ModelProvider | None) -> None:
-        self._provider = provider or MultiProvider()
-
-    def get_model(self, model_name: str | None) -> Model:
-        return _recorded_model(self._provider.get_model(model_name))
+    return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns)
 
 
-def _recorded_agent(agent: Agent[Any], known: dict[int, Agent[Any]]) -> Agent[Any]:
-    """A copy of an agent, and of all to which it can hand over, whose models and tools are recorded."""
-    if id(agent) not in known:
-        made = known[id(agent)] = agent.clone(
-            tools=[_recorded_tool(one) if isinstance(one, FunctionTool) else one for one in agent.tools], handoffs=[]
-        )
-        if isinstance(agent.model, Model):
-            made.model = _recorded_model(agent.model)
-        made.handoffs = [
-            _recorded_handoff(one, known) if isinstance(one, Handoff) else _recorded_agent(one, known) for one in agent.handoffs
-        ]
-    return known[id(agent)]
+async def _final_output(run: Run, agent: Agent[Any], items: Any, options: dict[str, Any], on_stream: Callable[..., object] | None) -> Any:
+    """Run an agent to its end, resuming it after each round of approvals."""
+    runner = install_runner()
+
+    async def run_once(start: Agent[Any], items: Any, **options: Any) -> Any:
+        if on_stream is None:
+            return await runner.run(start, items, **options)
+        result = runner.run_streamed(start, items, **options)
+        try:
+            async for event in result.stream_events():
+                await awaited(on_stream(event))
+        except BaseException:
+            result.cancel()
+            raise
+        return result
+
+    try:
+        with run.entered(agent, options) as (start, copies):
+            result = await run_once(start, items, context=run.context, **copies)
+            while result.interruptions:
+                state = result.to_state()
+                await run.decide(result.interruptions, state.approve, state.reject)
+                result = await run_once(start, state, **copies)
+            return result.final_output
+    except agents.MaxTurnsExceeded as error:
+        raise NonRetryableError(f"Agent {agent.name!r} did not finish: {error}. Raise max_turns= if it needs more turns.") from error
+    except agents.InputGuardrailTripwireTriggered as error:
+        raise NonRetryableError(f"The guardrail {error.guardrail_result.guardrail.get_name()!r} rejected the agent's input.") from error
+    except agents.ToolInputGuardrailTripwireTriggered as error:
+        raise NonRetryableError(f"The guardrail {error.guardrail.get_name()!r} rejected the input of a tool.") from error
 
 
-def _recorded_handoff(handoff: Handoff[Any, Any], known: dict[int, Agent[Any]]) -> Handoff[Any, Any]:
-    async def hand_over(context: Any, arguments: str) -> Any:
-        return _recorded_agent(await handoff.on_invoke_handoff(context, arguments), known)
+async def _is_replay(journal: AgentRun) -> bool:
+    """Return True if an earlier execution has started this run, and its calls are replayed."""
+    is_replay = True
 
-    return replace(handoff, on_invoke_handoff=hand_over)
+    async def start() -> None:
+        nonlocal is_replay
+        is_replay = False
 
-
-def _recorded_model(model: Model) -> Model:
-    """A copy of a model that answers through the step that runs."""
-    if "get_response" in vars(model):
-        return model
-    made = copy.copy(model)
-
-    async def get_response(*given: Any, **named: Any) -> Any:
-        async def ask() -> Any:
-            response = await model.get_response(*given, **named)
-            used = response.usage
-            book("openai", name, used.input_tokens, used.output_tokens, used.input_tokens_details.cached_tokens)
-            return _RESPONSE.dump_python(response, mode="json")
-
-        asked = _ASKED.bind(model, *given, **named).arguments
-        name = str(getattr(model, "model", type(model).__name__))
-        offered = [tool.name for tool in asked["tools"]], [handoff.tool_name for handoff in asked["handoffs"]]
-        known_by = [asked["system_instructions"], to_jsonable_python(asked["input"]), *offered]
-        return _RESPONSE.validate_python(await recorded(name, known_by, ask))
-
-    vars(made)["get_response"] = get_response
-    return made
+    await journal.call("start trace", start)
+    return is_replay
 
 
-def _recorded_tool(tool: FunctionTool) -> FunctionTool:
-    nested = getattr(tool, "_agent_instance", None)  # an agent as a tool, which holds on to the agent itself
-    if nested is not None and isinstance(nested.model, Model):
-        nested.model = _recorded_model(nested.model)
+def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
+    """Return an agent and all agents that it can reach through handoffs and, optionally, through `as_tool`."""
+    found = [agent]
+    for current in found:
+        sub_agents = [getattr(tool, "_agent_instance", None) for tool in current.tools] if through_tools else []
+        for other in (*map(handoff_target, current.handoffs), *sub_agents):
+            if other is not None and not any(other is known for known in found):
+                found.append(other)
+    return found
 
-    async def use(context: Any, arguments: str) -> Any:
-        async def call() -> Any:
-            return to_jsonable_python(await tool.on_invoke_tool(context, arguments))
 
-        return await recorded(tool.name, arguments, call)
+def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeatable: Collection[str]) -> None:
+    known: set[str] = set()
+    for agent in reachable:
+        check_agent(agent)
+        known |= {tool.qualified_name for tool in agent.tools if isinstance(tool, FunctionTool)}
+        known |= {handoff.tool_name for handoff in agent.handoffs if not isinstance(handoff, Agent)}
+    for option, names in (("effects", effects), ("repeatable", repeatable)):
+        if isinstance(names, str):
+            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
+        unknown = sorted(set(names) - known)
+        if unknown and not any(agent.mcp_servers for agent in reachable):  # the tools of a server are only known at run time
+            raise InvalidConfig(f"{option} must contain names of the agent's tools {sorted(known)}, got {unknown}.")
 
-    return replace(tool, on_invoke_tool=use)
+
+def _output_type(agent: Agent[Any]) -> Any:
+    declared = [one.output_type for one in _reachable(agent, through_tools=False)]
+    types = [(one.output_type if isinstance(one, AgentOutputSchema) else one) or str for one in declared]
+    return Any if any(isinstance(one, AgentOutputSchemaBase) for one in types) else functools.reduce(operator.or_, types)
+
+
+def _input(prompt: Any) -> Any:
+    """Convert a list of strings and files to one user message. Other prompts are already in the SDK's form."""
+    if not isinstance(prompt, list) or not prompt or not all(isinstance(part, (str, File)) for part in prompt):
+        return prompt
+    if len(prompt) == 1 and isinstance(prompt[0], str):
+        return prompt[0]
+    return [{"role": "user", "content": [_content(part) for part in prompt]}]
+
+
+def _content(part: str | File) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"type": "input_text", "text": part}
+    data = base64.b64encode(part.data).decode()
+    url = f"data:{part.media_type};base64,{data}"
+    if part.media_type.startswith("image/"):
+        return {"type": "input_image", "image_url": url, "detail": "auto"}
+    if part.media_type.startswith("application/"):
+        return {"type": "input_file", "file_data": url, "filename": f"{part.name}.{part.extension}"}
+    if part.extension in ("mp3", "wav"):
+        return {"type": "input_audio", "input_audio": {"data": data, "format": part.extension}}
+    raise NonRetryableError(
+        f"{part.name!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. Pass prompt= to omit it."
+    )

@@ -27,7 +27,7 @@ def client_of(base_url: str) -> AsyncOpenAI:
     """A new client."""
     from openai import AsyncOpenAI
 
-    client = AsyncOpenAI(base_url=base_url, api_key="key")
+    client = AsyncOpenAI(base_url=base_url, api_key="key", max_retries=0)
     _opened.append(client)
     return client
 

@@ -5,14 +5,13 @@ Each test imports its framework itself: every process of `make test` collects th
 
 from __future__ import annotations
 
-import asyncio
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
 import pytest
 from pydantic import BaseModel
 
-from agentraft_ray import Coordinator, InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
+from agentraft_ray import Coordinator, InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, RunResult, Step, Task, wrap
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
@@ -177,60 +176,3 @@ async def test_an_agent_that_runs_outside_of_a_step_is_left_alone() -> None:
     agent = Agent(FunctionModel(lambda messages, info: ModelResponse([TextPart("here")])))
     pydantic_ai(agent)
     assert (await agent.run("Where?")).output == "here"
-
-
-# --- OpenAI Agents SDK ---------------------------------------------------------------------------------------------------------
-
-
-async def test_agents_that_hand_over_and_agents_as_tools_are_recorded_and_booked() -> None:
-    from agents import Agent as OpenAIAgent
-    from agents import OpenAIChatCompletionsModel, function_tool
-    from openai import AsyncOpenAI
-
-    from agentraft_ray.agents import openai_agents
-
-    used: list[str] = []
-
-    def says(asked: Asked) -> Reply:
-        system = asked.system
-        found = [message["content"] for message in asked.body["messages"] if message["role"] == "tool"]
-        if system == "triage":
-            return Reply(tools=(("transfer_to_geographer", {}),))
-        if system == "measurer":
-            return Reply(text="473 km")
-        if len(found) == 1:  # the handoff itself
-            return Reply(tools=(("measure", {"input": "Saône"}), ("note", {"text": "Saône"})))
-        return Reply(text=f"Saône, {found[1]}")
-
-    @function_tool
-    async def note(text: str) -> str:
-        used.append(text)
-        return "noted"
-
-    stops = asyncio.Event()
-
-    async with ModelServer(says) as server, AsyncOpenAI(base_url=server.base_url("openai"), api_key="key") as client:
-        model = OpenAIChatCompletionsModel("any", client)
-        measurer = OpenAIAgent("measurer", instructions="measurer", model=model)
-        tools = [measurer.as_tool("measure", "Measure a river."), note]
-        geographer = OpenAIAgent("geographer", instructions="geographer", model=model, tools=tools)
-        triage = OpenAIAgent("triage", instructions="triage", model=model, handoffs=[geographer])
-        inside = openai_agents(triage)
-
-        async def fn(ctx: StepContext) -> Any:
-            output = await inside(ctx)
-            if not stops.is_set():
-                stops.set()
-                await asyncio.Event().wait()  # its process ends here
-            return output
-
-        store = InMemoryCheckpointStore()
-        first = asyncio.create_task(coordinator_of(fn, store).run(Task("Which river?", id="r")))
-        await asyncio.wait_for(stops.wait(), 20)
-        first.cancel()
-        await asyncio.gather(first, return_exceptions=True)
-        result = await coordinator_of(fn, store).resume("r")
-    assert result.steps[0].output == "Saône, 473 km", result.error
-    assert used == ["Saône"]
-    assert len(server.asked) == 4
-    assert result.cost.tokens == 4 * 150

@@ -111,7 +111,7 @@ TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_ROOMS = {"actors", "cluster"}
 # The adapter of each is a file that is imported when it is asked for.
 AGENT_FRAMEWORKS = set(
-    "agents crewai google langchain_core langgraph llama_index mcp pydantic_ai pydantic_core smolagents workflows".split()
+    "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai pydantic_core smolagents workflows".split()
 )
 
 # What a sans-IO core has no business with: clocks, randomness, concurrency, the outside world.

@@ -1,0 +1,223 @@
+"""The model calls of the OpenAI Agents SDK adapter: their journal entries, their cost, and responses that were cut off.
+
+`ModelResponse` has no finish reason, service tier or model name, so they are read from the private method `_fetch_response`. The private
+attributes `_client` and `ModelBehaviorError._terminal_usage` supply the base URL and the usage of a failed response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from agents import Model, ModelBehaviorError, ModelProvider, ModelResponse, ModelTracing, Usage
+from agents.usage import deserialize_usage, serialize_usage
+from openai.types.responses import Response, ResponseCompletedEvent
+
+from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.costs import ModelUsage, charge
+
+__all__ = ["JournaledModel", "JournaledProvider", "Request"]
+
+Request = Callable[[Any, ModelTracing], Awaitable[dict[str, Any]]]
+"""Sends the given input items to a model and returns the response as plain data."""
+
+_CUT_OFF = (None, "length", "content_filter")
+_FAILED_EVENTS = ("response.incomplete", "response.failed", "response.error", "error")
+_PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
+
+
+class _Journal(Protocol):
+    async def respond(self, name: str, options: dict[str, Any], request: Request) -> dict[str, Any]:
+        """Return the response to the model call with these arguments, from the journal or from `request`."""
+
+
+@dataclass(slots=True)
+class _Receipt:
+    """The details of one response that the SDK drops. A protocol without finish reasons leaves `finish_reason` at its default."""
+
+    model: str | None = None
+    service_tier: str | None = None
+    finish_reason: str | None = "stop"
+    usage: Any = None
+
+    def read(self, raw: Any) -> None:
+        """Take the details from a response, a chat completion or a chunk of one."""
+        self.model = getattr(raw, "model", None) or self.model
+        self.service_tier = getattr(raw, "service_tier", None) or self.service_tier
+        for choice in (getattr(raw, "choices", None) or ())[:1]:
+            self.finish_reason = choice.finish_reason or self.finish_reason
+
+    def check(self, name: str, output: list[Any]) -> None:
+        """Raise AgentUnfinished if the response was cut off."""
+        is_incomplete = any(getattr(item, "status", None) == "incomplete" and item.type in ("message", "function_call") for item in output)
+        if is_incomplete or self.finish_reason in _CUT_OFF:
+            reason = "status 'incomplete'" if is_incomplete else f"finish_reason {self.finish_reason!r}"
+            raise AgentUnfinished(f"The response of model {name!r} was cut off ({reason}).")
+
+
+_receipt: ContextVar[_Receipt] = ContextVar("agentraft_openai_receipt")
+
+
+class _ObservedStream:
+    """A stream of chat completion chunks that are also read into a receipt."""
+
+    def __init__(self, stream: Any, receipt: _Receipt) -> None:
+        self._stream = stream
+        self._chunks = aiter(stream)
+        self._receipt = receipt
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
+
+    def __aiter__(self) -> _ObservedStream:
+        return self
+
+    async def __anext__(self) -> Any:
+        chunk = await anext(self._chunks)
+        self._receipt.read(chunk)
+        return chunk
+
+
+@functools.lru_cache(maxsize=64)
+def _observing_class(kind: Any) -> Any:
+    async def fetch_response(self: Any, *args: Any, **kwargs: Any) -> Any:
+        raw, receipt = await kind._fetch_response(self, *args, **kwargs), _receipt.get()
+        if isinstance(raw, tuple) or hasattr(raw, "choices"):  # Chat Completions; a stream comes in a tuple
+            receipt.finish_reason = None
+        if isinstance(raw, tuple):
+            return raw[0], _ObservedStream(raw[1], receipt)
+        receipt.read(raw)
+        return raw
+
+    return type(kind.__name__, (kind,), {"_fetch_response": fetch_response})
+
+
+def _observed(model: Model) -> Any:
+    """Return a view of a model that fills the current receipt. It shares the model's attributes, and the model is not modified."""
+    if not any("_fetch_response" in vars(kind) and kind.__module__.startswith("agents.") for kind in type(model).__mro__):
+        return model
+    kind: Any = type(model)
+    view = object.__new__(_observing_class(kind))
+    view.__dict__ = vars(model)
+    return view
+
+
+class JournaledModel(Model):  # type: ignore[misc]
+    """A model whose responses pass through the journal of one agent run."""
+
+    def __init__(self, model: Model, journal: _Journal) -> None:
+        self._model: Model = model._model if isinstance(model, JournaledModel) else model
+        self._journal = journal
+        self._name = str(getattr(self._model, "model", type(self._model).__name__))
+        for name in ("get_default_model_settings", "get_retry_advice", "_get_request_settings", "_cleanup_on_run_end"):
+            setattr(self, name, getattr(self._model, name))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_model"), name)
+
+    async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        """See `Model.get_response`."""
+        options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+
+        async def send(receipt: _Receipt, items: Any, tracing: ModelTracing) -> dict[str, Any]:
+            response = await _observed(self._model).get_response(**options | {"input": items, "tracing": tracing})
+            receipt.usage = response.usage
+            receipt.check(self._name, response.output)
+            details = {"response_id": response.response_id, "request_id": response.request_id, "raw_usage": response.raw_usage}
+            return {"output": [_dump(item) for item in response.output], "usage": serialize_usage(response.usage), "details": details}
+
+        data = await self._respond(options, send)
+        return ModelResponse(Response.model_construct(output=data["output"]).output, deserialize_usage(data["usage"]), **data["details"])
+
+    async def stream_response(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        """See `Model.stream_response`. The final event waits for the journal, and it is the only event of a replayed response."""
+        options = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+        events: asyncio.Queue[Any] = asyncio.Queue()
+        response = asyncio.ensure_future(self._respond(options, functools.partial(self._read_stream, options, events)))
+        response.add_done_callback(lambda _: events.put_nowait(None))
+        try:
+            while (event := await events.get()) is not None:
+                yield event
+        finally:
+            response.cancel()
+        data = response.result()
+        yield ResponseCompletedEvent.model_construct(type="response.completed", sequence_number=data.pop("sequence_number"), response=data)
+
+    async def _read_stream(
+        self, options: dict[str, Any], events: asyncio.Queue[Any], receipt: _Receipt, items: Any, tracing: ModelTracing
+    ) -> dict[str, Any]:
+        options = options | {"input": items, "tracing": tracing}
+        positional, output, last = [options.pop(name) for name in _PARAMETERS], [], None
+        async for event in _observed(self._model).stream_response(*positional, **options):
+            if event.type == "response.output_item.done":
+                output.append(event.item)
+            if event.type != "response.completed" and event.type not in _FAILED_EVENTS:
+                events.put_nowait(event)
+                continue
+            last = event
+            if hasattr(event, "response"):
+                receipt.usage = event.response.usage
+                receipt.model = receipt.model or event.response.model
+                receipt.service_tier = receipt.service_tier or event.response.service_tier
+        if last is None or last.type != "response.completed":
+            raise AgentUnfinished(f"The stream of model {self._name!r} ended early (final event: {getattr(last, 'type', None)!r}).")
+        output = last.response.output or output
+        receipt.check(self._name, output)
+        summary = _dump(last.response, exclude={"output", "instructions", "tools"})  # the request's own parts would repeat in every turn
+        return summary | {"output": [_dump(item) for item in output], "tools": [], "sequence_number": last.sequence_number}
+
+    async def _respond(self, options: dict[str, Any], send: Callable[..., Awaitable[dict[str, Any]]]) -> dict[str, Any]:
+        async def request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
+            receipt = _Receipt()
+            token = _receipt.set(receipt)
+            try:
+                data = await send(receipt, items, tracing)
+                receipt.usage = receipt.usage or Usage()  # makes the cost unknown
+                return data
+            except ModelBehaviorError as error:
+                receipt.usage = receipt.usage or error._terminal_usage
+                raise
+            finally:
+                _receipt.reset(token)
+                if receipt.usage is not None:
+                    charge(self._usage(receipt, options["model_settings"]))
+
+        return await self._journal.respond(self._name, options, request)
+
+    def _usage(self, receipt: _Receipt, settings: Any) -> ModelUsage:
+        client, usage = getattr(self._model, "_client", None), receipt.usage
+        base_url = getattr(client or self._model, "base_url", None)
+        requested = [extra.get("service_tier") for extra in (settings.extra_args, settings.extra_body) if isinstance(extra, dict)]
+        return ModelUsage(
+            "" if client is None else "openai",
+            receipt.model or self._name,
+            usage.input_tokens or 0,
+            usage.output_tokens or 0,
+            getattr(usage.input_tokens_details, "cached_tokens", 0) or 0,
+            getattr(usage.input_tokens_details, "cache_write_tokens", 0) or 0,
+            receipt.service_tier or next(filter(None, requested), None),
+            str(base_url) if base_url else None,
+            self._name,
+        )
+
+
+class JournaledProvider(ModelProvider):  # type: ignore[misc]
+    """Resolves model names with another provider, and journals those models."""
+
+    def __init__(self, provider: ModelProvider, journal: _Journal) -> None:
+        self._provider = provider
+        self._journal = journal
+
+    def get_model(self, model_name: str | None) -> Model:
+        """See `ModelProvider.get_model`."""
+        return JournaledModel(self._provider.get_model(model_name), self._journal)
+
+
+def _dump(value: Any, exclude: set[str] | None = None) -> dict[str, Any]:
+    """Return the fields that the provider sent, under their wire names. Any other field would be sent back in the next request."""
+    data: dict[str, Any] = value.model_dump(mode="json", by_alias=True, exclude_unset=True, exclude=exclude, warnings=False)
+    return data
