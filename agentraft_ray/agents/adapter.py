@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -194,6 +195,7 @@ class _StaysHere:
 
 def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunction:
     """The function of a step that runs an agent, which is `what`. `run` is sync or async; `returns` = the type of its output."""
+    module, line = _caller()
     here = _StaysHere(run, what)
 
     async def agent(ctx: StepContext) -> Any:
@@ -206,4 +208,12 @@ def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunct
 
     found = agent if inspect.iscoroutinefunction(run) else plain_agent
     found.__annotations__["return"] = returns
+    vars(found)["defined_at"] = (module, line)  # all agent steps share their code; see `ChildDefinitions`
+    found.__module__ = module  # a cluster looks for the pipeline in the modules of its steps
     return found
+
+
+def _caller() -> tuple[str, int]:
+    """Return the module and line of the innermost frame outside this package."""
+    frames = ((frame.f_globals.get("__name__", ""), line) for frame, line in traceback.walk_stack(inspect.currentframe()))
+    return next(((module, line) for module, line in frames if not module.startswith("agentraft_ray.")), (__name__, 0))

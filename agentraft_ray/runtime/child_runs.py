@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import re
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol
 
-from agentraft_ray.errors import AgentRaftError, RunNotFound
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
@@ -21,7 +23,7 @@ from agentraft_ray.runtime.outputs import output_types
 from agentraft_ray.runtime.threads import waits_for_run
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ChildRuns", "child_id", "fingerprint_of_child"]
+__all__ = ["ChildDefinitions", "ChildRuns", "child_id", "fingerprint_of_child"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -29,6 +31,7 @@ _log = logging.getLogger("agentraft_ray")
 _DEPTH_MAX = 5  # each level multiplies the retries of those below
 _ORIGIN_CHARS_MAX = 100
 _POLL_S = 0.1
+_MAX_DEFINITIONS = 10_000
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 
@@ -160,6 +163,38 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
         for index, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True))
     ]
     return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
+
+
+class ChildDefinitions:
+    """Detects a step that requests the same child run with two pipelines that have one fingerprint but different code.
+
+    Code is compared only within one process, because a new deployment may change it without changing its meaning.
+    """
+
+    def __init__(self) -> None:
+        self._seen: OrderedDict[str, int] = OrderedDict()
+
+    def check(self, run_id: str, pipeline: Pipeline) -> None:
+        """Raise NonRetryableError if this child was requested with other step functions before."""
+        code = hash(tuple(_code_of(step.fn) for step in pipeline.block))
+        if self._seen.setdefault(run_id, code) != code:
+            raise NonRetryableError(
+                f"two different pipelines named {pipeline.name!r} have the same step names, so the second would return the output of the "
+                "first. Give each pipeline its own name."
+            )
+        if len(self._seen) > _MAX_DEFINITIONS:
+            self._seen.popitem(last=False)
+
+
+def _code_of(fn: Any) -> tuple[Any, ...]:
+    """Return the code of a step function, with the strings that are bound to it, such as a model name."""
+    if isinstance(fn, functools.partial):
+        return _code_of(fn.func), *(value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str))
+    bound = list(getattr(fn, "__defaults__", None) or ())
+    for cell in getattr(fn, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # an empty cell
+            bound.append(cell.cell_contents)
+    return getattr(fn, "__code__", None), getattr(fn, "defined_at", None), *(value for value in bound if isinstance(value, str))
 
 
 def child_id(parent: str, *parts: bytes) -> str:

@@ -34,6 +34,7 @@ from agentraft_ray.protocol.messages import (
 )
 from agentraft_ray.protocol.plan import Plan, StepSpec
 from agentraft_ray.protocol.records import TaskRecord
+from agentraft_ray.runtime.child_runs import ChildDefinitions
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray.runtime.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray.runtime.journal.execution import Execution, Recorder
@@ -200,7 +201,8 @@ class RunningStep:
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
         recorder = None if self._host is None else self._host.recorder()
         execution = Execution(loop, self, recorder, replay, compiled.limits, compiled.plan.policies.outage_s)
-        return StepJournal(execution, root, replay, "votes" if function.votes else "is pure" if function.pure or recorder is None else "")
+        restriction = "votes" if function.votes else "is pure" if function.pure or recorder is None else ""
+        return StepJournal(execution, root, replay, self._runner.children, restriction)
 
     def suspend(self) -> None:
         """See `Owner`."""
@@ -496,6 +498,7 @@ class StepRunner:
     def __init__(self, threads: StepThreads, bytes_max: int) -> None:
         self.threads = threads
         self.bytes_max = bytes_max
+        self.children = ChildDefinitions()
 
     def prepare(
         self,

@@ -150,7 +150,7 @@ def test_an_answer_of_a_type_is_described_where_it_is_asked_for(agentraft: Agent
     agentraft("run", "more:dating", "--goal", "g", "--id", "date", code=3)
     assert 'the answer is {"due": date}' in agentraft("show", "date").out
     agentraft("answer", "date", "tomorrow")
-    assert "tomorrow is no answer to this" in agentraft("resume", "date", code=3).err
+    assert "'tomorrow' is not valid" in agentraft("resume", "date", code=3).err
     agentraft("answer", "date", '{"due": "2026-03-01"}')
     assert agentraft("resume", "date").out == "due in 2026\n"
 

@@ -15,7 +15,7 @@ from agentraft_ray.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.messages import InnerCall, Replay
 from agentraft_ray.protocol.records import CallRecorded, Question
-from agentraft_ray.runtime.child_runs import child_id, fingerprint_of_child
+from agentraft_ray.runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray.runtime.journal.call import Call, CallSpec, Outcome
 from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, request_answer
@@ -41,16 +41,18 @@ class StepJournal:
         execution: The shared state of the calls.
         root: The scope of the step itself.
         replay: The history that the execution starts from.
+        children: The pipelines that steps in this process have run.
         restriction: Why the step may not have effects or ask questions, or "" if it may.
 
     Attributes:
         feedback: The attempt number and hint of the step's latest rejection, or None.
     """
 
-    def __init__(self, execution: Execution, root: Scope, replay: Replay, restriction: str = "") -> None:
+    def __init__(self, execution: Execution, root: Scope, replay: Replay, children: ChildDefinitions, restriction: str = "") -> None:
         self.execution = execution
         self.feedback = replay.feedback
         self._root = root
+        self._children = children
         self._restriction = restriction
         self._ctx = execution.host.ctx
         self._history = EffectHistory(execution, replay.effects)
@@ -107,6 +109,7 @@ class StepJournal:
         ctx, arguments = self._ctx, digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
+        self._children.check(run_id, pipeline)
         spec = CallSpec(name=run_id, fn=_no_function, arguments=arguments, output_type=output_types(pipeline)[-1])
         effect = EffectSpec(id=digest_of_parts(b"run", run_id.encode())[:16])
         expected = None if returns is Any else OutputType.of_annotation(returns)

@@ -111,3 +111,23 @@ async def test_pipelines_with_one_name_are_different_children() -> None:
         return count if ctx.hint else f"draft: {count}"
 
     assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "exactly 104"
+
+
+def counting_with(model: str) -> Pipeline:
+    return Pipeline([Step("count", lambda ctx: f"counted by {model}")])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (Pipeline([Step("count", lambda ctx: "about 100")]), Pipeline([Step("count", lambda ctx: "exactly 104")])),
+        (counting_with("small"), counting_with("large")),
+    ],
+)
+async def test_pipelines_with_one_fingerprint_are_rejected(first: Pipeline, second: Pipeline) -> None:
+    async def step(ctx: StepContext) -> str:
+        count = await ctx.run(second if ctx.hint else first, Task("Count the desks"))
+        return count if ctx.hint else f"draft: {count}"
+
+    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
+    assert "Give each pipeline its own name" in (result.error or "")
