@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import random
 import re
+import threading
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
@@ -29,6 +30,7 @@ Ts = TypeVarTuple("Ts")
 OnOutage = Literal["wait", "raise"]
 StepFunction = Callable[["StepContext"], Any]
 StepFn = StepFunction
+_spending = threading.Lock()
 _STEP_NAME_CHARS_MAX = 200
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
@@ -122,7 +124,12 @@ class _BaseContext:
             TypeError: An argument is not a number, or `tokens` is not an integer.
             ValueError: An argument is negative or not finite.
         """
-        self.cost = self.cost + Cost.of(tokens, usd)
+        self.add_cost(Cost.of(tokens, usd))
+
+    def add_cost(self, cost: Cost) -> None:
+        """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe."""
+        with _spending:
+            self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
 
 
 @dataclass

@@ -14,7 +14,7 @@ from typing import Any, Literal, NoReturn, overload
 from agentraft_ray.agents.prompts import Prompt, prompt_of
 from agentraft_ray.errors import CallFailed
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
-from agentraft_ray.verifier.prices import ModelUsage, usd_of
+from agentraft_ray.verifier.prices import ModelUsage, load_catalogue, usd_of
 from agentraft_ray.verifier.prompt import compact
 
 __all__ = [
@@ -199,6 +199,7 @@ def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunct
     here = _StaysHere(run, what)
 
     async def agent(ctx: StepContext) -> Any:
+        await load_catalogue()  # the first charge would otherwise block the event loop
         with within(ctx):
             return await here.run(ctx)
 

@@ -41,6 +41,10 @@ def test_newer_framework_warns_once() -> None:
     assert len(caught) == 1
 
 
+def test_agent_step_belongs_to_the_module_that_creates_it() -> None:
+    assert step_function(lambda ctx: "done", "an agent").__module__ == __name__
+
+
 def test_an_agent_stays_in_its_process() -> None:
     async def run(ctx: StepContext) -> str:
         return "done"

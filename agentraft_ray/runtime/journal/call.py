@@ -21,7 +21,7 @@ from agentraft_ray.runtime.journal.failures import decode_failure, encode_failur
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import OutputType, PastType
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
-from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
 __all__ = ["Call", "CallSpec", "Outcome", "TrackedState"]
@@ -257,7 +257,7 @@ async def _verify(verifier: Verifier, spec: CallSpec, data: bytes, ctx: StepCont
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
         verdict = await ask(verifier, request)
-        ctx.cost = ctx.cost + Cost(verdict.cost.tokens, verdict.cost.usd, 0.0, verdict.cost.known_usd)
+        ctx.add_cost(verdict.cost)
         if verdict.kind is not VerdictKind.FAULT:
             break
     if not verdict.passed:

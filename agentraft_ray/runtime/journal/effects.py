@@ -315,5 +315,5 @@ class ChildCall(_RunOnce):
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
             await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
         new, self._used = result.cost.less(reply.used), result.cost
-        execution.host.ctx.cost += Cost(new.tokens, new.usd, 0.0, new.known_usd)
+        execution.host.ctx.add_cost(new)
         return result
