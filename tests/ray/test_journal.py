@@ -1,0 +1,74 @@
+"""The journal on a cluster: waiting child runs, outages and effects that outlive their attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray.cluster import Cluster
+
+pytestmark = pytest.mark.ray
+
+
+async def buy(ctx: StepContext) -> str:
+    return f"{await ctx.ask('Which desk?')} and {await ctx.ask('Which lamp?')}"
+
+
+async def furnish(ctx: StepContext) -> Any:
+    return await ctx.run(PURCHASE, Task("Buy furniture"))
+
+
+def note(file: str, what: str) -> list[str]:
+    with Path(file).open("a") as out:
+        out.write(f"{what}\n")
+    return Path(file).read_text().split()
+
+
+async def pay(file: str) -> str:
+    if note(file, "request").count("request") == 1:
+        raise ConnectionRefusedError(111, "Connection refused")
+    while Path(file).read_text().count("step") < 2:  # the first attempt ends meanwhile
+        await asyncio.sleep(0.02)
+    return "receipt"
+
+
+async def checkout(ctx: StepContext) -> str:
+    file = ctx.task.inputs["file"]
+    note(file, "step")
+    payment = asyncio.ensure_future(ctx.once("pay", pay, file))
+    while not ctx.attempt:
+        if Path(file).read_text().count("request") == 2:
+            ctx.host.expire()
+        await asyncio.sleep(0.02)
+    return await payment
+
+
+PURCHASE = Pipeline([buy], "journal-purchase")
+OFFICE = Pipeline([furnish], "journal-office")
+CHECKOUT = Pipeline([Step("checkout", checkout, timeout_s=600)], "journal-checkout")
+
+
+async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:
+    async with wrap(OFFICE, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        task = Task("Furnish the office")
+        result = await coordinator.run(task)
+        assert result.waiting_for[0].endswith("Which desk?")
+        await coordinator.answer(task.id, "oak")
+        result = await coordinator.resume(task.id)
+        assert result.waiting_for[0].endswith("Which lamp?")
+        handle = await coordinator.submit(task)
+        await coordinator.answer(re.findall(r"child run (\S+):", result.waiting_for[0])[0], "brass")
+        assert (await handle.result()).output == "oak and brass"
+
+
+async def test_effect_retries_in_place_and_outlives_a_timeout(cluster: Cluster, tmp_path: Path) -> None:
+    file = tmp_path / "notes"
+    async with wrap(CHECKOUT, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        result = await coordinator.run(Task("Pay", {"file": str(file)}))
+    assert result.output == "receipt", result.error
+    assert file.read_text().split() == ["step", "request", "request", "step"]
