@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from agentraft_ray.agents.openai_agent import openai_agents
     from agentraft_ray.agents.pydantic_ai_agent import pydantic_ai
     from agentraft_ray.agents.smolagents_agent import smolagents
+    from agentraft_ray.agents.strands_agent import strands
 
 __all__ = [
     "MADE_FOR",
@@ -36,6 +37,7 @@ __all__ = [
     "prompt_parts",
     "pydantic_ai",
     "smolagents",
+    "strands",
 ]
 
 
@@ -57,6 +59,7 @@ MADE_FOR = {
     "openai_agents": MadeFor("openai_agent", "openai-agents", "0.28", "0.29"),
     "pydantic_ai": MadeFor("pydantic_ai_agent", "pydantic-ai-slim", "2.75", "3"),
     "smolagents": MadeFor("smolagents_agent", "smolagents", "1.26", "1.27"),
+    "strands": MadeFor("strands_agent", "strands-agents", "1.70", "1.71"),
 }
 
 

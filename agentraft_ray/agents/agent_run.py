@@ -17,13 +17,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
-from agentraft_ray.agents.state import AgentState
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
 from agentraft_ray.identity import digest_of_parts
@@ -33,7 +32,7 @@ from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
 from agentraft_ray.runtime.journal.effects import EffectSpec
 from agentraft_ray.runtime.journal.failures import explicit_causes
 from agentraft_ray.runtime.journal.questions import checked_question
-from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments
 
 __all__ = ["LOST_RESULT", "AgentRun", "Turn", "enclosing_run"]
@@ -53,11 +52,17 @@ def enclosing_run() -> AgentRun | None:
     return run if run is not None and run.ctx is running_step() else None  # a child run inherits its parent's context
 
 
+class StateOfRun(TrackedState, Protocol):
+    """The per-run state of an agent, such as an `AgentState`. If `is_mutable` is set, tools execute one at a time."""
+
+    is_mutable: bool
+
+
 @dataclass(slots=True)
 class _Shared:
     """The settings and state that an agent shares with its sub-agents. `snapshot` is the latest snapshot of `state`."""
 
-    state: AgentState | None
+    state: StateOfRun | None
     effects: frozenset[str]
     repeatable: frozenset[str]
     snapshot: bytes | None = None
@@ -66,7 +71,7 @@ class _Shared:
 class _StateOfCall:
     """Records the state with a tool call if it changed during that call, including inside a sub-agent's tools."""
 
-    def __init__(self, shared: _Shared, state: AgentState) -> None:
+    def __init__(self, shared: _Shared, state: StateOfRun) -> None:
         self._shared = shared
         self._state = state
         self._before = shared.snapshot
@@ -100,7 +105,7 @@ class AgentRun:
         ctx: StepContext,
         name: str,
         *,
-        state: AgentState | None = None,
+        state: StateOfRun | None = None,
         effects: Collection[str] = (),
         repeatable: Collection[str] = (),
     ) -> None:
@@ -116,7 +121,7 @@ class AgentRun:
         self._failures: list[bytes] = []
         self._feedback_number = -1  # of the latest rejection that is in the conversation
 
-    def nested(self, name: str, state: AgentState | None = None) -> AgentRun:
+    def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
         """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints.
 
         It shares this run's state unless it has a `state` of its own.
@@ -217,6 +222,7 @@ class Turn:
         *,
         is_effect: bool = False,
         is_sub_agent: bool = False,
+        uses_state: bool = True,
         passthrough: tuple[type[BaseException], ...] = (),
     ) -> T | str:
         """Return the result of a tool call, from the journal or from `call`.
@@ -228,6 +234,7 @@ class Turn:
             call: Runs the tool and returns plain data. Its exceptions are recorded and then propagate with their own type.
             is_effect: Whether to treat the call as an effect although it was not passed to `approve` or listed in `effects`.
             is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
+            uses_state: Whether the tool can reach the run's state. If not, no state is recorded with its result.
             passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
 
         Returns:
@@ -249,7 +256,7 @@ class Turn:
                 _enclosing.reset(token)
 
         async with run.exclusive():
-            state: TrackedState | None = None if shared.state is None else _StateOfCall(shared, shared.state)
+            state: TrackedState | None = None if shared.state is None or not uses_state else _StateOfCall(shared, shared.state)
             spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state)
             result: T | str = await self._invoke(scope, spec, effect)
         return result
@@ -265,6 +272,15 @@ class Turn:
             state = None if shared.state is None else _StateOfCall(shared, shared.state)
             result: T = await self._invoke(scope, CallSpec(name=_label(name), fn=_as_async(fn), state=state))
         return result
+
+    @contextlib.contextmanager
+    def scope(self, name: str) -> Iterator[None]:
+        """Make the calls, questions and agent runs inside the block part of this turn, without recording the block as a call."""
+        token = current_scope.set(self._scope.child(b"scope", name.encode()))
+        try:
+            yield
+        finally:
+            current_scope.reset(token)
 
     def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:
         step = self._run.ctx.step_name

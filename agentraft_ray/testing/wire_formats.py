@@ -83,7 +83,7 @@ def _texts(reply: Reply, asked: Asked) -> tuple[str, list[Any]]:
 
 
 def _openai_asked(_: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
-    by_role = {message["role"]: message["content"] for message in body["messages"]}
+    by_role = {message["role"]: message.get("content") for message in body["messages"]}
     form = body.get("response_format", {}).get("type", "")
     mechanism = {"json_schema": "schema", "json_object": "json"}.get(form, "prompt")
     return Asked("openai", body["model"], by_role.get("system", ""), by_role["user"], mechanism, body, headers)
@@ -173,7 +173,7 @@ def _bedrock_asked(found: re.Match[str], headers: dict[str, str], body: dict[str
     elif body.get("toolConfig"):
         mechanism = "strict_tool" if body["toolConfig"]["tools"][0]["toolSpec"].get("strict") else "tool"
     system = "".join(block["text"] for block in body.get("system", ()))
-    return Asked("bedrock", unquote(found[1]), system, body["messages"][0]["content"][0]["text"], mechanism, body, headers)
+    return Asked("bedrock", unquote(found[1]), system, body["messages"][0]["content"][0].get("text", ""), mechanism, body, headers)
 
 
 def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
@@ -238,6 +238,6 @@ def _gemini_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 FORMATS = (
     WireFormat(r"/v1/chat/completions", _openai_asked, _openai_success, _openai_failure),
     WireFormat(r"/v1/messages", _anthropic_asked, _anthropic_success, _anthropic_failure),
-    WireFormat(r"/model/([^/]+)/converse", _bedrock_asked, _bedrock_success, _bedrock_failure),
+    WireFormat(r"/model/([^/]+)/converse(?:-stream)?", _bedrock_asked, _bedrock_success, _bedrock_failure),
     WireFormat(r"/v1(?:beta)?/models/([^/:]+):generateContent", _gemini_asked, _gemini_success, _gemini_failure),
 )

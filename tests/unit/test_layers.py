@@ -111,7 +111,7 @@ TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_ROOMS = {"actors", "cluster"}
 # The adapter of each is a file that is imported when it is asked for.
 AGENT_FRAMEWORKS = set(
-    "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai pydantic_core smolagents workflows".split()
+    "agents crewai google langchain_core langgraph llama_index mcp openai pydantic_ai pydantic_core smolagents strands workflows".split()
 )
 
 # What a sans-IO core has no business with: clocks, randomness, concurrency, the outside world.
@@ -281,6 +281,7 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "pydantic_ai",
         "pydantic_core",
         "llama_index",
+        "strands",  # strands-agents
         "httpx2",  # required by openai
     }  # google-genai, boto3, -api, scikit-learn, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()
