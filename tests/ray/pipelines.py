@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray import AheadBy, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import AheadBy, Pipeline, Step, StepContext, SyncStepContext, Task, VerificationResult, Verifier, VerifyInput
 
 
 class Execution(NamedTuple):
@@ -208,3 +208,15 @@ async def share(ctx: StepContext) -> int:
 
 
 SHARING = Pipeline([Step("share", share)], "sharing")
+
+
+def confirm(ctx: SyncStepContext) -> str:
+    return ctx.ask("Ship it?", ("yes", "no"))
+
+
+async def delegate(ctx: StepContext) -> str:
+    return await ctx.run(CONFIRMING, Task("confirm"), returns=str)
+
+
+CONFIRMING = Pipeline([confirm], "confirming")
+DELEGATING = Pipeline([delegate], "delegating")

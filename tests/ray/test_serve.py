@@ -1,0 +1,53 @@
+"""The HTTP API in front of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import httpx
+import pytest
+
+from agentraft_ray import wrap
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.ledger import Ledger
+from agentraft_ray.serve.cluster_host import ClusterHost
+from agentraft_ray.serve.server import serving
+from agentraft_ray.serve.services import Services
+from agentraft_ray.serve.settings import ServeSettings
+from tests.ray.pipelines import DELEGATING
+
+pytestmark = pytest.mark.ray
+
+
+@pytest.mark.parametrize("through", ["parent", "child"])
+async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) -> None:
+    settings, store, run_id = ServeSettings(), cluster.new_store(), f"served-{through}"
+    await store.open()
+    ledger = Ledger(store, cluster.cipher)
+    host = ClusterHost(cluster, ledger, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)})
+
+    @asynccontextmanager
+    async def opening() -> AsyncIterator[Services]:
+        try:
+            yield Services(ledger, host, settings)
+        finally:
+            await ledger.close()
+            await store.close()
+
+    async def until(status: str) -> None:
+        while (await ledger.summary(run_id)).status != status:
+            await asyncio.sleep(0.05)
+
+    async with (
+        serving(settings, opening) as address,
+        httpx.AsyncClient(base_url=address.url, headers={"Authorization": f"Bearer {address.token}"}, timeout=120) as client,
+    ):
+        await client.post("/v1/runs", json={"pipeline": "delegating", "goal": "ship", "run_id": run_id})
+        await until("waiting")
+        [wait] = (await client.get(f"/v1/runs/{run_id}")).json()["child_waits"]
+        response = await client.post(f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer", json={"answer": "yes"})
+        assert response.status_code == 202, response.text
+        await until("succeeded")
+        assert (await ledger.output(run_id, "delegate")).value == "yes"
