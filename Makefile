@@ -19,7 +19,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents test-agents-ray conformance sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents conformance sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -99,10 +99,6 @@ test-vllm: vllm-env ## test verifiers on a real vLLM engine, and the judges that
 test-agents: $(READY) ## test the adapters whose frameworks ask for older packages than ours, in .venv-agents (ARGS="-k name ...")
 	@$(BIN)/python -m benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
-
-test-agents-ray: $(READY) ## put all adapters through their conformance suite on Ray, in .venv-agents (some minutes)
-	@$(BIN)/python -m benchmarks.environments agents
-	@.venv-agents/bin/python -m pytest tests/ray/test_agent_frameworks.py $(ARGS)
 
 conformance: $(READY) ## compare AGENTS=300 generated agents per framework, bare and as interrupted steps (SEED=0, ARGS="langgraph ...")
 	@$(BIN)/python -m tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import sys
 import time
@@ -27,9 +28,11 @@ def main() -> int:
     arguments = parse_arguments()
     if not arguments.only:
         logging.disable(logging.ERROR)  # Every injected timeout and failing tool is logged.
+    gc.set_threshold(10_000)
     specs, failures = generate_agents(arguments.agents, arguments.seed), 0
     for framework in arguments.frameworks:
         driver, total, started = driver_for(framework), Report(), time.process_time()
+        gc.freeze()  # Otherwise every full collection walks through the framework's modules.
         for number in arguments.only or range(len(specs)):
             report = asyncio.run(check_agent(driver, specs[number], timeout_s=arguments.timeout))
             for spec, problem in report.failures:

@@ -1,35 +1,90 @@
-"""All adapters of agent frameworks go through the public suite."""
+"""A sample of the differential conformance suite for each adapter, and proof that the suite detects faults."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from functools import cache
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from agentraft_ray.protocol import outage
-from agentraft_ray.testing.agent_conformance import AgentConformance
-from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai
-from tests.certificates import one_authority  # noqa: F401 - a fixture
+from agentraft_ray import StepContext
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing.adapter_conformance import INTERRUPTIONS, AgentSpec, Call, Kit, State, check_agent, generate_agents
+from tests.agents.drivers import FRAMEWORKS, driver_for
+
+SAMPLE_SIZE = 6
+
+INNER = ((Call("pay"), Call("delegate", turns=((Call("look_up"),),))),)
+EVERY_FEATURE = AgentSpec(
+    (
+        (Call("note"), Call("fail"), Call("delegate", turns=INNER)),
+        (Call("refund"), Call("pay", granted=False), Call("send")),
+        (Call("confirm"), Call("reserve"), Call("send")),
+    ),
+    stateful=True,
+    clock=True,
+    long_arguments=True,
+    structured_results=True,
+)
 
 
-@pytest.fixture(autouse=True)
-async def _clients() -> AsyncIterator[None]:
-    yield
-    await close_clients()
+@cache
+def sample() -> list[AgentSpec]:
+    return generate_agents(SAMPLE_SIZE)
 
 
-@pytest.fixture(autouse=True)
-def _short_retries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outage, "_RETRIES_AFTER_S", (0.05,))
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_agent_with_every_feature(framework: str) -> None:
+    report = await check_agent(driver_for(framework), EVERY_FEATURE)
+    report.raise_for_failures()
+    assert len(report.features) == 16
+    assert {name.split()[0] for name in report.interruptions} >= set(INTERRUPTIONS)
+    assert report.interruptions.total() == 17
 
 
-class TestLangGraph(AgentConformance):
-    agent = staticmethod(with_langgraph)
+@pytest.mark.parametrize("number", range(SAMPLE_SIZE))
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+async def test_generated_agent(framework: str, number: int) -> None:
+    report = await check_agent(driver_for(framework), sample()[number])
+    report.raise_for_failures()
 
 
-class TestOpenAIAgents(AgentConformance):
-    agent = staticmethod(with_openai_agents)
+def test_generated_agents_are_distinct_and_repeatable() -> None:
+    assert len({spec.turns for spec in sample()}) == SAMPLE_SIZE
+    assert generate_agents(2, seed=1) == generate_agents(2, seed=1) != generate_agents(2, seed=2)
 
 
-class TestPydanticAI(AgentConformance):
-    agent = staticmethod(with_pydantic_ai)
+def faulty_step(kit: Kit, fault: str) -> StepFunction:
+    """Return the step of a PydanticAI agent with a planted fault."""
+    driver: Any = driver_for("pydantic_ai")
+    if fault == "undeclared effect":
+        kit.effects = []
+    if fault == "lost state":
+        kit.instructions = lambda depth, state: Kit.instructions(kit, depth, State())
+    exact = driver.step(kit)
+
+    async def step(ctx: StepContext) -> Any:
+        if fault == "extra charge":
+            await ctx.call(lambda: ctx.spend(tokens=1), name="charge")
+        output = await (driver.run_bare(kit) if fault == "no journal" else exact(ctx))
+        return output + "!" * (fault == "changed output")
+
+    return step
+
+
+@pytest.mark.parametrize(
+    ("fault", "tool", "problem"),
+    [
+        ("no journal", "look_up", "repeated call"),
+        ("lost state", "note", "different request"),
+        ("undeclared effect", "send", "effect repeated without asking"),
+        ("extra charge", "look_up", "different tokens"),
+        ("changed output", "look_up", "different output"),
+    ],
+)
+async def test_suite_detects_planted_fault(fault: str, tool: Any, problem: str) -> None:
+    driver = SimpleNamespace(run_bare=driver_for("pydantic_ai").run_bare, step=lambda kit: faulty_step(kit, fault))
+    report = await check_agent(driver, AgentSpec(((Call(tool),),), ("crash",), stateful=tool == "note"))
+    with pytest.raises(AssertionError, match=problem):
+        report.raise_for_failures()

@@ -1,14 +1,10 @@
-"""The adapters of agent frameworks go through their public suite on a cluster, whose worker is killed between calls.
-
-Each new worker imports its framework anew, which takes long. So `make test` has one framework here, and `make test-agents-ray` has all.
-"""
+"""Agents on a cluster, including a sample of the differential conformance suite in which a crash kills the worker with SIGKILL."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Iterator
-from importlib.util import find_spec
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,11 +12,20 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.agent_conformance import AgentConformance
-from tests.agents.researchers import close_clients, with_langgraph, with_openai_agents, with_pydantic_ai
+from agentraft_ray.testing.adapter_conformance import AgentSpec, Call, check_agent
+from tests.agents.drivers import FRAMEWORKS, driver_for
 
 pytestmark = pytest.mark.ray
-only_with_all = pytest.mark.skipif(find_spec("crewai") is None, reason="`make test-agents-ray` runs this")
+
+AGENT = AgentSpec(
+    (
+        (Call("note"), Call("delegate", turns=((Call("pay"),),))),
+        (Call("fail"), Call("refund", granted=False), Call("send")),
+    ),
+    interruptions=("429", "crash", "timeout", "question", "429", "question"),
+    stateful=True,
+    clock=True,
+)
 
 
 @pytest.fixture(scope="module")
@@ -30,29 +35,15 @@ def own(nodes: Any, module_directory: Path) -> Iterator[Cluster]:
         yield found
 
 
-class OnRay(AgentConformance):
-    @pytest.fixture(autouse=True)
-    async def _on_ray(self, own: Cluster) -> AsyncIterator[None]:
-        self.cluster = own
-        yield
-        await close_clients()
+# Each new worker imports its framework again, so `make test` runs one framework and `make drills` runs the others.
+@pytest.mark.parametrize("framework", [pytest.param(name, marks=() if name == "pydantic_ai" else pytest.mark.drill) for name in FRAMEWORKS])
+async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> None:
+    report = await check_agent(driver_for(framework), AGENT, cluster=own, timeout_s=240)
+    report.raise_for_failures()
+    assert report.interruptions["crash at model call"] == report.interruptions["crash at effect"] == 1
 
 
-class TestPydanticAI(OnRay):
-    agent = staticmethod(with_pydantic_ai)
-
-
-@only_with_all
-class TestLangGraph(OnRay):
-    agent = staticmethod(with_langgraph)
-
-
-@only_with_all
-class TestOpenAIAgents(OnRay):
-    agent = staticmethod(with_openai_agents)
-
-
-@only_with_all
+@pytest.mark.drill
 async def test_tools_of_mcp_servers_keep_20_runs_apart_and_commit_no_failure(own: Cluster) -> None:
     async with (
         wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,

@@ -260,7 +260,7 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
     for one in third_party():
         name, room = one.module.split(".")[0], room_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
-        allowed |= {"testing": TEST_TOOLS | {"aiohttp", "httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
+        allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
         if room not in RAY_ROOMS | {"cli", "serve"} and name not in allowed:
             wrong.append(str(one))
     assert wrong == []
