@@ -7,13 +7,13 @@ import inspect
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from threading import Lock
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray.agents.prompts import Prompt, prompt_of
 from agentraft_ray.errors import CallFailed
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
+from agentraft_ray.runtime.journal.scopes import agent_step
 from agentraft_ray.verifier.prices import ModelUsage, load_catalogue, usd_of
 from agentraft_ray.verifier.prompt import compact
 
@@ -34,7 +34,6 @@ __all__ = [
 
 _QUESTION_CHARS = 1_900
 
-_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
 _booking = Lock()  # the callbacks of one step can come from several threads
 
 
@@ -59,7 +58,7 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
     >>> async def book(hotel: str) -> str:  # a tool of the agent
     ...     return await current_step().once(f"book {hotel}", reserve, hotel)
     """
-    step = _step.get()
+    step = agent_step.get()
     if step is None:
         raise LookupError("this call must come from an agent that runs as a step")
     if sync and _is_on_event_loop():
@@ -77,17 +76,17 @@ def _is_on_event_loop() -> bool:
 
 def running_step() -> StepContext | None:
     """The same, or None: agents also work outside of a step."""
-    return _step.get()
+    return agent_step.get()
 
 
 @contextmanager
 def within(ctx: StepContext) -> Iterator[None]:
     """While entered, calls of the framework belong to this step."""
-    token = _step.set(ctx)
+    token = agent_step.set(ctx)
     try:
         yield
     finally:
-        _step.reset(token)
+        agent_step.reset(token)
 
 
 def correction(ctx: StepContext) -> str | None:
@@ -121,7 +120,7 @@ async def recorded(name: str, known_by: Any, work: Callable[[], Awaitable[Any]],
     `known_by` = all that the result depends on, as data. Exceptions of the kinds in `control` are how a framework leaves a call in order
     to come back to it: nothing is recorded then.
     """
-    ctx = _step.get()
+    ctx = agent_step.get()
     if ctx is None:
         return await work()
 
@@ -143,7 +142,7 @@ async def recorded(name: str, known_by: Any, work: Callable[[], Awaitable[Any]],
 
 def recorded_here(name: str, known_by: Any, work: Callable[[], Any]) -> Any:
     """`recorded` for frameworks that block their thread."""
-    ctx = _step.get()
+    ctx = agent_step.get()
     if ctx is None:
         return work()
     try:
@@ -175,7 +174,7 @@ def tool_recorded_here(name: str, arguments: Any, use: Callable[[], Any]) -> Any
 
 def book(provider: str, model: str, tokens_in: int, tokens_out: int, tokens_cached: int = 0, base_url: str | None = None) -> None:
     """Book what a call of a model has used on the step that runs. `tokens_cached` are among `tokens_in`."""
-    ctx = _step.get()
+    ctx = agent_step.get()
     if ctx is not None:
         usd = usd_of(ModelUsage(provider, model, tokens_in, tokens_out, tokens_cached, base_url=base_url), ctx.prices)
         with _booking:

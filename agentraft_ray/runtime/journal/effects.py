@@ -22,7 +22,7 @@ from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.journal.call import Call, Outcome
 from agentraft_ray.runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray.runtime.journal.execution import Backoff, Execution, Pause
-from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.scopes import Scope, agent_step
 from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost, FaultKind
@@ -41,7 +41,7 @@ class EffectSpec:
     Attributes:
         id: The identity of the effect in its run.
         is_idempotent: Whether it is safe to run again when its outcome is unknown.
-        retries_failure: Whether a request at another path may run it again after it has raised an error.
+        retries_failure: Whether it may run again after an error, if it is requested at another path or the journal was discarded.
         lost_result: The result that step code receives if a human confirms an effect whose result was not recorded.
     """
 
@@ -187,7 +187,8 @@ class EffectCall(_RunOnce):
             message = f"the effect {name!r} was already requested with other arguments in this run. Give each effect its own name."
             raise CallFailed(message, call=name, kind="EffectExists")
         if reply.is_over:
-            may_retry = effect.is_idempotent or (effect.retries_failure and record.path != self.scope.path)
+            is_new_request = record.path != self.scope.path or any(one.position == reply.position for one in self.history.earlier)
+            may_retry = effect.is_idempotent or (effect.retries_failure and is_new_request)
             has_failed = record.error is not None and record.error.fields.get("kind") != EffectResultLost.__name__
             return None if has_failed and may_retry else await self.reuse(record)
         if effect.is_idempotent:
@@ -310,7 +311,11 @@ class ChildCall(_RunOnce):
         """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
         execution, run_id = self.execution, self.spec.name
         assert execution.recorder is not None
-        result = await execution.recorder.run(self._pipeline, self._task, run_id, reply.budget, retries=retries)
+        token = agent_step.set(None)
+        try:
+            result = await execution.recorder.run(self._pipeline, self._task, run_id, reply.budget, retries=retries)
+        finally:
+            agent_step.reset(token)
         if result.is_parked:
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
             await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))

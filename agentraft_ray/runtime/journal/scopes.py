@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from agentraft_ray.identity import digest_of_parts
+from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.journal import SEGMENT_BYTES
 
-__all__ = ["Scope", "current_scope"]
+__all__ = ["Scope", "agent_step", "current_scope"]
 
 _counting = threading.Lock()  # a step may call from several threads
 
@@ -65,3 +66,6 @@ class Scope:
 
 current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=None)
 """The call whose function is running, or None in the code of the step itself."""
+
+agent_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
+"""The step whose agent is running. Adapters set it, and a child run clears it so that its steps do not act as their parent."""
