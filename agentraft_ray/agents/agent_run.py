@@ -261,16 +261,19 @@ class Turn:
             result: T | str = await self._invoke(scope, spec, effect)
         return result
 
-    async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
+    async def call(
+        self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "", passthrough: tuple[type[BaseException], ...] = ()
+    ) -> T:
         """Return the result of a callback such as a hook or a guardrail, from the journal or from `fn`, which returns plain data.
 
-        Its changes to the run's state are restored on replay. Concurrent calls with the same name need different keys.
+        Its changes to the run's state are restored on replay. Concurrent calls with the same name need different keys. For
+        `passthrough`, see `tool`.
         """
         shared = self._run._shared
         scope = self._scope.child(b"callback", name.encode(), key.encode())
         async with self._run.exclusive():
             state = None if shared.state is None else _StateOfCall(shared, shared.state)
-            result: T = await self._invoke(scope, CallSpec(name=_label(name), fn=_as_async(fn), state=state))
+            result: T = await self._invoke(scope, CallSpec(name=_label(name), fn=_as_async(fn), passthrough=passthrough, state=state))
         return result
 
     @contextlib.contextmanager

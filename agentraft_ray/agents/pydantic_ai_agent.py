@@ -1,4 +1,4 @@
-"""A PydanticAI agent as a step. See `pydantic_ai_capability` for the one private extension point that the adapter uses."""
+"""A PydanticAI agent as a step. `pydantic_ai_capability` and `pydantic_ai_tools` list the private extension points in use."""
 
 from __future__ import annotations
 

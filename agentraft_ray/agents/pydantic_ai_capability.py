@@ -48,6 +48,7 @@ _RESULTS: TypeAdapter[DeferredToolResults | None] = TypeAdapter(
     DeferredToolResults | None, config=ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
 )
 _Record = dict[str, Any]
+_Journal = Callable[[Callable[[], Awaitable[_Record]]], Awaitable[_Record | str]]
 _main: ContextVar[Journaled | None] = ContextVar("agentraft_pydantic_ai_main", default=None)
 
 
@@ -169,11 +170,10 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             except CallDeferred as deferred:  # the tool may have started a job
                 return encode_result(deferred)
 
-        return decode_result(await self._call(ctx, _index_of(call, ctx), call.tool_name, call.args_as_dict(), execute))
+        journal = functools.partial(self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict())
+        return decode_result(await self._call(ctx, journal, execute))
 
-    async def _call(
-        self, ctx: RunContext[Any], index: int, name: str, arguments: Any, execute: Callable[[RunChanges], Awaitable[_Record]]
-    ) -> _Record:
+    async def _call(self, ctx: RunContext[Any], journal: _Journal, execute: Callable[[RunChanges], Awaitable[_Record]]) -> _Record:
         """Journal user code that can change the run, and apply its changes. Raises the signal with which that code ended, if any."""
 
         async def call() -> _Record:
@@ -189,7 +189,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             raise signal
 
         try:
-            outcome = await self._turn.tool(index, name, arguments, call, passthrough=(_NotRecordable,))
+            outcome = await journal(call)
         except ToolSignal as signal:
             raise signal.restore(ctx, self._applied) from None
         record = {"result": outcome} if isinstance(outcome, str) else outcome
@@ -231,7 +231,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             raise _NotRecordable(result, changes.encode())
 
         try:
-            record = await self._call(ctx, -1, "output processing", None, process)
+            record = await self._call(ctx, functools.partial(self._turn.call, "output processing", passthrough=(_NotRecordable,)), process)
         except _NotRecordable as unrecorded:
             self._applied.apply(unrecorded.changes, ctx)
             return unrecorded.output
@@ -280,7 +280,8 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
                 self._is_consulting_handlers = False
             return {"results": _RESULTS.dump_python(results, mode="json", by_alias=True, fallback=str, warnings=False)}
 
-        return _RESULTS.validate_python((await self._call(ctx, -1, "deferred tool handlers", None, consult))["results"])
+        record = await self._call(ctx, functools.partial(self._turn.call, "deferred tool handlers"), consult)
+        return _RESULTS.validate_python(record["results"])
 
 
 def _is_other(capability: AbstractCapability[Any]) -> bool:

@@ -9,7 +9,7 @@ import typing
 from collections.abc import Iterator
 from typing import Any
 
-from pydantic_ai.output import NativeOutput, PromptedOutput, TextOutput, ToolOutput
+from pydantic_ai.output import NativeOutput, PendingModelResponse, PromptedOutput, TextOutput, ToolOutput
 from pydantic_ai.tools import DeferredToolRequests
 
 from agentraft_ray.values.annotations import return_type
@@ -32,8 +32,8 @@ def possible_outputs(spec: Any) -> Iterator[Any]:
         yield from possible_outputs(spec.func)
     elif inspect.isroutine(spec):
         yield from possible_outputs(return_type(spec)[0])
-    elif isinstance(spec, type) and spec.__module__ == "pydantic_ai.output":  # a schema, such as `StructuredDict`, that has no instances
-        yield Any
+    elif isinstance(spec, type) and spec.__module__ == "pydantic_ai.output" and spec is not PendingModelResponse:
+        yield Any  # `StructuredDict` and `Choices` create classes that describe a schema and have no instances
     else:
         yield spec
 

@@ -147,9 +147,9 @@ def decode_result(record: dict[str, Any]) -> Any:
     if "deferred" in record:
         raise CallDeferred(record["metadata"], kind=record["deferred"])
     details = {name: item for name, item in record.items() if name not in ("result", "usage", "enqueued")}
-    if not details:
+    if not details and isinstance(record["result"], str):
         return record["result"]
-    [returned] = _RETURNS.validate_python([{"return_value": record["result"], **details}])
+    [returned] = _RETURNS.validate_python([{"return_value": record["result"], "content_file_digests": [], **details}])
     return returned.return_value if (returned.content, returned.metadata, returned.tools) == (None, None, None) else returned
 
 
