@@ -35,7 +35,7 @@ from agentraft_ray.runtime.journal.questions import checked_question
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments
 
-__all__ = ["LOST_RESULT", "AgentRun", "Turn", "enclosing_run"]
+__all__ = ["LOST_RESULT", "AgentRun", "Turn", "as_json", "describe_effects", "enclosing_run", "label"]
 
 T = TypeVar("T")
 
@@ -152,6 +152,30 @@ class AgentRun:
         await execution.host.enter(lambda bridge: bridge.on_host(execution.abort_with(error)))
         raise AssertionError("the attempt has ended")
 
+    # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns -----------------------------------
+
+    def request_approval(self, parent: Scope, key: bytes, tool: str, arguments: Any) -> Any:
+        """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
+        journal = self.journal
+        text = f"May the agent call {tool} with {as_json(arguments)}?"
+        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.payload_bytes_max)
+        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
+        return journal.question(parent, question, None, key, known="yes" if is_repeat else None)
+
+    def describe_effect(self, scope: Scope, tool: str, arguments: Any, *, is_sub_agent: bool = False) -> tuple[str, EffectSpec]:
+        """Return the name and the description of a tool call that is an effect."""
+        effect_id = self._effect_id(tool, arguments, scope.path if tool in self._shared.repeatable else b"")
+        effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT)
+        return label(f"{tool} {as_json(arguments)}"), effect
+
+    def track_state(self) -> TrackedState | None:
+        """Return the `CallSpec.state` of a call that starts now and may change the run's state."""
+        shared = self._shared
+        return None if shared.state is None else _StateOfCall(shared, shared.state)
+
+    def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:
+        return digest_of_parts(b"tool", self.ctx.step_name.encode(), tool.encode(), digest_of_arguments(arguments, tool), position)[:16]
+
 
 class Turn:
     """One turn of an agent. If a rejected step is retried, it continues after the turn that contains its last effect."""
@@ -179,7 +203,7 @@ class Turn:
 
         async def compose() -> tuple[int, str]:
             effects = await journal.execution.host.enter(journal.earlier_effects) if self._is_first else []
-            parts = [_describe_effects(effects) if effects else "", "" if feedback is None else describe_rejection(feedback[1])]
+            parts = [describe_effects(effects) if effects else "", "" if feedback is None else describe_rejection(feedback[1])]
             return run._feedback_number if feedback is None else feedback[0], "\n\n".join(filter(None, parts))
 
         run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
@@ -191,7 +215,7 @@ class Turn:
         `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage, unless
         `waits_for_outage` is false because the agent has a fallback. Other exceptions are recorded and then propagate with their own type.
         """
-        spec = CallSpec(name=_label(name), fn=_as_async(request), waits_for_outage=waits_for_outage)
+        spec = CallSpec(name=label(name), fn=_as_async(request), waits_for_outage=waits_for_outage)
         try:
             response: T = await self._invoke(self._scope.child(b"model"), spec)
         except BaseException:
@@ -204,11 +228,7 @@ class Turn:
 
         No one is asked about a repeat of an effect, because that only returns the first receipt.
         """
-        journal = self._journal
-        text = f"May the agent call {tool} with {_as_json(arguments)}?"
-        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.payload_bytes_max)
-        is_repeat = tool not in self._run._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
-        is_approved = await journal.question(self._scope, question, None, b"%d" % index, known="yes" if is_repeat else None) == "yes"
+        is_approved = await self._run.request_approval(self._scope, b"%d" % index, tool, arguments) == "yes"
         if is_approved:
             self._approved.add(index)
         return bool(is_approved)
@@ -242,11 +262,10 @@ class Turn:
         """
         run, shared = self._run, self._run._shared
         scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
-        name, digest, effect = _label(tool), b"", None
+        name, digest, effect = label(tool), b"", None
         if is_effect or index in self._approved or tool in shared.effects:
-            effect_id = self._effect_id(tool, arguments, scope.path if tool in shared.repeatable else b"")
-            name, digest = _label(f"{tool} {_as_json(arguments)}"), effect_id
-            effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT)
+            name, effect = run.describe_effect(scope, tool, arguments, is_sub_agent=is_sub_agent)
+            digest = effect.id
 
         async def call_in_run() -> T:
             token = _enclosing.set(run)
@@ -256,7 +275,7 @@ class Turn:
                 _enclosing.reset(token)
 
         async with run.exclusive():
-            state: TrackedState | None = None if shared.state is None or not uses_state else _StateOfCall(shared, shared.state)
+            state = run.track_state() if uses_state else None
             spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state)
             result: T | str = await self._invoke(scope, spec, effect)
         return result
@@ -269,11 +288,10 @@ class Turn:
         Its changes to the run's state are restored on replay. Concurrent calls with the same name need different keys. For
         `passthrough`, see `tool`.
         """
-        shared = self._run._shared
         scope = self._scope.child(b"callback", name.encode(), key.encode())
         async with self._run.exclusive():
-            state = None if shared.state is None else _StateOfCall(shared, shared.state)
-            result: T = await self._invoke(scope, CallSpec(name=_label(name), fn=_as_async(fn), passthrough=passthrough, state=state))
+            state = self._run.track_state()
+            result: T = await self._invoke(scope, CallSpec(name=label(name), fn=_as_async(fn), passthrough=passthrough, state=state))
         return result
 
     @contextlib.contextmanager
@@ -284,10 +302,6 @@ class Turn:
             yield
         finally:
             current_scope.reset(token)
-
-    def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:
-        step = self._run.ctx.step_name
-        return digest_of_parts(b"tool", step.encode(), tool.encode(), digest_of_arguments(arguments, tool), position)[:16]
 
     async def _invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
         try:
@@ -303,13 +317,14 @@ class Turn:
         raise error  # outside the handler, so that its own cause and context stay intact
 
 
-def _describe_effects(records: list[CallRecorded]) -> str:
+def describe_effects(records: list[CallRecorded]) -> str:
+    """Return the message that lists the effects that stand after a rollback or fork."""
     lines = ["These actions were already carried out for this task. They stand, so do not repeat them:"]
     for record in records:
         if record.stage != "ended" or record.output is None or record.output.data is None:
             outcome = "started, outcome unknown"
         else:
-            outcome = _as_json(decode_output(record.output.data)) if record.error is None else record.error.message
+            outcome = as_json(decode_output(record.output.data)) if record.error is None else record.error.message
         lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + (" [truncated]" if len(outcome) > _MAX_RECEIPT_CHARS else ""))
     return "\n".join(lines)
 
@@ -321,13 +336,15 @@ def _as_async(fn: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
     return call
 
 
-def _as_json(value: Any) -> str:
+def as_json(value: Any) -> str:
+    """Return a value as text for a human or a model."""
     try:
         return json.dumps(value, ensure_ascii=False, default=repr)
     except TypeError:  # a key that JSON does not support
         return repr(value)
 
 
-def _label(text: str) -> str:
-    label = text.encode("utf-8", "replace").decode()
-    return label if len(label) <= MAX_NAME_CHARS else label[: MAX_NAME_CHARS - 3] + "..."
+def label(text: str) -> str:
+    """Return `text` as a valid name of a call."""
+    name = text.encode("utf-8", "replace").decode()
+    return name if len(name) <= MAX_NAME_CHARS else name[: MAX_NAME_CHARS - 3] + "..."

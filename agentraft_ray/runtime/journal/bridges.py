@@ -13,7 +13,7 @@ from agentraft_ray.blocking import is_async
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.run import EFFECT_GRACE_S
 
-__all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads"]
+__all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads", "run_blocking"]
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class HostLoop:
         except RuntimeError:
             running = None
         if running is None:
-            return _run_blocking(work(_ThreadBridge(self)))
+            return run_blocking(work(_ThreadBridge(self)))
         return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self))
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
@@ -166,7 +166,7 @@ async def _awaited(work: Awaitable[T]) -> T:
     return await work
 
 
-def _run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never suspends."""
     try:
         work.send(None)

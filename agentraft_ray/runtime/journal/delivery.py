@@ -81,6 +81,13 @@ class DeliveryOrder:
         self._new.append(turn)
         self._advance()
 
+    def exempt(self, paths: Iterable[bytes]) -> None:
+        """Stop waiting for the step to request these outcomes. They are delivered whenever it does."""
+        for path in paths:
+            if path not in self._requested:
+                self._pending.pop(path, None)
+        self._advance()
+
     def close(self) -> None:
         """Stop delivering."""
         self._holds += 1

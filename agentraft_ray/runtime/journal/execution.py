@@ -204,6 +204,11 @@ class Execution:
                 await self.sleep(record.seconds + self.limits.replay_idle_s)
             return None
 
+    async def skip_to(self, path: bytes, within: bytes) -> None:
+        """See `StepJournal.skip_to`. Runs on the host's event loop."""
+        position = self._entries[path].position
+        self._order.exempt([one.path for one in self._entries.values() if one.position < position and one.path.startswith(within)])
+
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
         assert self.recorder is not None

@@ -147,6 +147,14 @@ class StepJournal:
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         return self._start(functools.partial(_QuestionCall, question_id, question, form, known), scope, spec)
 
+    def skip_to(self, path: bytes, within: Scope) -> Any:
+        """Let the step request the recorded outcome at `path` before the earlier outcomes inside `within`.
+
+        This is for code that restarts from its beginning after that outcome, and only then requests the earlier ones.
+        """
+        self._history.note_replay(within.path)
+        return self.execution.host.enter(lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path)))
+
     def has_succeeded(self, effect_id: bytes) -> bool:
         """Return True if this step has performed an effect and its result is recorded."""
         return effect_id in self._history.succeeded
