@@ -53,7 +53,7 @@ class MadeFor(NamedTuple):
 MADE_FOR = {
     "adk": MadeFor("adk_agent", "google-adk", "2.17", "2.18"),
     "crewai": MadeFor("crewai_agent", "crewai", "1.15", "1.16"),
-    "langgraph": MadeFor("langgraph_agent", "langgraph", "1.2", "2"),
+    "langgraph": MadeFor("langgraph_agent", "langgraph", "1.3", "2"),
     "llama_index": MadeFor("llama_index_agent", "llama-index-core", "0.14", "0.15"),
     "mcp_tool": MadeFor("mcp_tools", "mcp", "2.1", "3"),
     "openai_agents": MadeFor("openai_agent", "openai-agents", "0.28", "0.29"),

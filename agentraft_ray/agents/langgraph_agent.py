@@ -1,204 +1,238 @@
-"""LangGraph and LangChain: a compiled graph as a step, also one that `create_agent` made. What each of its nodes returns is recorded.
+"""The adapter for LangGraph and LangChain: a compiled graph as a step.
 
-In an agent of `create_agent` a node makes one call of the model, or one of a tool.
+Each execution runs the graph from its start, and the journal replays the nodes, routers, model calls and tool calls that have finished.
+
+Private API: the closure of the model node of `create_agent`, to find the default of `returns`. The other `langgraph_*` modules list theirs.
 """
 
 from __future__ import annotations
 
-import asyncio
-import copy
-from collections.abc import Iterable, Mapping
-from dataclasses import fields, is_dataclass
-from types import CellType, FunctionType
-from typing import Any
+import base64
+import dataclasses
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Literal, Union
 
-from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import BaseMessage
-from langchain_core.outputs import LLMResult
-from langchain_core.runnables import Runnable, RunnableConfig
+from langchain_core.exceptions import ContextOverflowError
+from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
+from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
-from langgraph.checkpoint.memory import InMemorySaver
-from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
-from langgraph.errors import GraphBubbleUp
+from langgraph.errors import GraphRecursionError
+from langgraph.graph import StateGraph
 from langgraph.graph.state import CompiledStateGraph
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
-from langgraph.types import Command
 from pydantic import BaseModel
 
-from agentraft_ray.agents.adapter import Prompt, book, correction, may_call, prompt_of, recorded, step_function
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.agents.adapter import describe_rejection, step_function
+from agentraft_ray.agents.agent_run import AgentRun, describe_effects
+from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
+from agentraft_ray.agents.langgraph_hooks import install_hooks
+from agentraft_ray.agents.langgraph_run import Frame, GraphRun, setting
+from agentraft_ray.agents.langgraph_values import with_stable_ids
+from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents.state import AgentState
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
-from agentraft_ray.values.annotations import classes_within
-from agentraft_ray.verifier.prompt import compact
+from agentraft_ray.values.annotations import classes_within, is_typed_dict
 
 __all__ = ["langgraph"]
 
-_FRAMEWORK = ("langchain_core.", "langgraph.")
+_Graph = CompiledStateGraph[Any, Any, Any, Any]
+# By name, because the langchain package is optional.
+_FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
+_RUNNABLE_METHODS = frozenset({"invoke", "ainvoke", "stream", "astream", "batch", "abatch", "run", "arun"})
 
 
 def langgraph(
-    graph: CompiledStateGraph[Any, Any, Any, Any],
+    graph: _Graph,
     messages: str = "messages",
-    prompt: Prompt = prompt_of,
+    prompt: Prompt = prompt_parts,
     *,
-    steps_max: int = 50,
-    returns: Any = Any,
-    classes: Iterable[type] = (),
+    output: str | Callable[[Any], Any] | None = None,
+    returns: Any = None,
     context: Any = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    on_outage: Literal["wait", "raise"] = "wait",
+    steps_max: int | None = None,
 ) -> StepFunction:
-    """A step that runs `graph`: ``Step("research", langgraph(graph, "messages"))``.
+    """Return a step function that runs a compiled graph, such as the result of `create_agent`.
 
-    Its output is the structured response of the agent, else the text of the last message, else the state.
+    Nodes, routers, chat model calls and tool calls are journaled, including those of graphs that nodes and tools invoke. `interrupt()`,
+    static breakpoints and the human-in-the-loop middleware ask a human. After a rejection, the graph continues after the superstep that
+    contains its last effect, and its model calls receive the hint. The graph is not modified.
 
-    `messages` = where the state has its conversation; "" if it has none. `prompt` makes the user's message of the step's context, or the
-    whole state that the graph begins with. After `steps_max` steps of the graph the attempt has failed. `returns` = the type of the output,
-    such as the `response_format` of an agent. `classes` = those of further objects in the state that its schema does not name. An interrupt
-    waits for a person. The step is retried, so models should not retry: `create_agent` with a ChatOpenAI needs nothing for that,
-    other models need ``max_retries=0``.
+    Not supported: the functional API, node caches, checkpointers that keep state between invocations, state that cannot be recorded, and
+    nodes that change the state in place without returning it.
+
+    Args:
+        graph: The graph. An `InMemorySaver` is ignored, because the run's log replaces it.
+        messages: The field of the state that holds the conversation, or "" if there is none.
+        prompt: Returns the user's message (text, or a list of text and `File` parts) or the whole input state.
+        output: The field of the final state that is the step's output, or a function of that state. The default is the structured response,
+            else the text of the last message if the graph added it, else the state without the conversation.
+        returns: The type of the output. The default is the `response_format` of an agent.
+        context: The graph's runtime context, or a factory that takes the step context. Changes to a factory's result are restored on
+            replay, and nodes and tools then run one at a time. Changes to any other context fail the step.
+        effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
+        repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        on_outage: Whether a model call waits for an unavailable provider, or raises so that the graph's own fallback can run.
+        steps_max: Overrides the graph's `recursion_limit`.
+
+    Raises:
+        InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
     """
-    if not isinstance(graph, CompiledStateGraph):
-        raise InvalidConfig(f"langgraph() takes a compiled graph, not {type(graph).__name__}; of a StateGraph compile() makes one")
-    records = _Records([*classes, *(one for schema in (returns, *graph.builder.schemas) for one in classes_within(schema, {})[0])])
-    runs = _recorded_graph(graph, records)
+    _check_graph(graph)
+    _check_options(graph, messages, prompt, output, on_outage)
+    _check_tool_names(graph, effects, repeatable)
+    install_hooks()
+    if isinstance(context, dict) and _has_context_class(graph):
+        context = graph.context_schema(**context)
 
     async def run(ctx: StepContext) -> Any:
-        config: Any = {"configurable": {"thread_id": ctx.attempt_key}, "recursion_limit": steps_max, "callbacks": [_Bill()]}
-        conversation = runs.copy({"checkpointer": InMemorySaver(serde=records.serde)})  # an interrupted graph resumes from there
-        asked: Any = _begin(prompt(ctx), messages, correction(ctx))
-        outside = var_child_runnable_config.set(None)  # or a graph around this run would take its interrupts
-        try:
-            state = await conversation.ainvoke(asked, config, context=context, durability="exit")
-            while pending := state.get("__interrupt__"):
-                answers = await asyncio.gather(*(_answer(ctx, one.value) for one in pending))
-                resume = Command(resume={one.id: answer for one, answer in zip(pending, answers, strict=True)})
-                state = await conversation.ainvoke(resume, config, context=context, durability="exit")
-        finally:
-            var_child_runnable_config.reset(outside)
-        if state.get("structured_response") is not None:
-            return state["structured_response"]
-        return str(state[messages][-1].text) if state.get(messages) else records.known_by(state)
+        state = AgentState.create(context, ctx, "context")
+        if isinstance(state.value, dict) and _has_context_class(graph):
+            raise NonRetryableError(f"The context factory must return a {graph.context_schema.__name__}, got dict. Return an instance.")
+        agent = AgentRun(ctx, graph.get_name(), state=None if context is None else state, effects=effects, repeatable=repeatable)
+        graph_run = GraphRun(agent, await _hints(agent), frozenset(effects), on_outage, is_serial=state.is_mutable)
+        config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
+        if steps_max is not None:
+            config["recursion_limit"] = steps_max
+        initial = with_stable_ids(_initial_state(prompt(ctx), messages), graph.channels, graph_run.seed, renew=True)
+        # A graph around this run must not become the parent of this graph.
+        with Frame(graph_run, is_graph_only=True).entered(), setting(var_child_runnable_config, None):
+            final = await _invoke(graph, initial, config, state.value)
+        if output is None:
+            return _default_output(final, initial, messages)
+        return output(final) if callable(output) else final.get(output)
 
-    return step_function(run, f"the graph {graph.get_name()!r}", returns)
-
-
-def _begin(request: Any, messages: str, more: str | None) -> dict[str, Any]:
-    """The state that a graph begins with."""
-    state = dict(request) if isinstance(request, Mapping) else {messages: [("user", request)]}
-    if more is not None and messages:
-        state[messages] = [*state.get(messages, ()), ("user", more)]
-    return state
+    return step_function(run, f"the graph {graph.get_name()!r}", _output_type(graph, output) if returns is None else returns)
 
 
-async def _answer(ctx: StepContext, interrupt: Any) -> Any:
-    """What a person says to an interrupt: as its author wants it, or as the approvals of `create_agent` do."""
-    match interrupt:
-        case {"action_requests": [*actions], "review_configs": _}:
-            return {"decisions": list(await asyncio.gather(*(_decide(ctx, action) for action in actions)))}
-        case {"type": "tool_approval"}:
-            return await _decide(ctx, interrupt)
-        case _:
-            return await ctx.ask(compact(interrupt))
+async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: Any) -> Any:
+    try:
+        return await graph.ainvoke(state, config, context=context)
+    except Exception as error:
+        if isinstance(error, (GraphRecursionError, ContextOverflowError)) or type(error).__name__ in _FINAL_ERRORS:
+            raise NonRetryableError(f"The graph stopped with {type(error).__name__}: {error}") from error
+        raise
 
 
-async def _decide(ctx: StepContext, action: Mapping[str, Any]) -> dict[str, str]:
-    return {"type": "approve" if await may_call(ctx, action["name"], action["args"]) else "reject"}
+async def _hints(agent: AgentRun) -> dict[str, str]:
+    journal, hints = agent.journal, {}
+    if journal.has_earlier_effects:
+        hints["effects"] = describe_effects(await journal.execution.host.enter(journal.earlier_effects))
+    if journal.feedback is not None:
+        hints[f"rejection {journal.feedback[0]}"] = describe_rejection(journal.feedback[1])
+    return hints
 
 
-class _Bill(BaseCallbackHandler):  # type: ignore[misc]
-    """Books each answer of a model as it comes."""
-
-    run_inline = True
-
-    def on_llm_end(self, response: LLMResult, **_: Any) -> None:
-        for generation in (one for several in response.generations for one in several):
-            message = getattr(generation, "message", None)
-            used = getattr(message, "usage_metadata", None)
-            if message is not None and used:
-                said = message.response_metadata
-                cached = used.get("input_token_details", {}).get("cache_read", 0)
-                provider, model = str(said.get("model_provider", "")), str(said.get("model_name", ""))
-                book(provider, model, used["input_tokens"], used["output_tokens"], cached)
+def _initial_state(request: Any, messages: str) -> Any:
+    if isinstance(request, Mapping):
+        return dict(request)
+    if not messages or not isinstance(request, (str, list)):
+        return request
+    parts = [request] if isinstance(request, str) else request
+    if not all(isinstance(part, (str, File)) for part in parts):
+        return {messages: parts}
+    is_text = len(parts) == 1 and isinstance(parts[0], str)
+    return {messages: [HumanMessage(parts[0] if is_text else [_content_block(part) for part in parts])]}
 
 
-class _Records:
-    """How states and outputs are written and read again: with the classes of the frameworks, and with those that are named."""
-
-    def __init__(self, classes: Iterable[type]) -> None:
-        self._names = {(one.__module__, one.__name__) for one in classes}
-        self.serde = JsonPlusSerializer(allowed_msgpack_modules=self._names)
-
-    def known_by(self, value: Any) -> Any:
-        """`value` as plain data, without the ids that messages get anew each time."""
-        match value:
-            case Mapping():
-                return {str(name): self.known_by(one) for name, one in value.items()}
-            case list() | tuple():
-                return [self.known_by(one) for one in value]
-            case BaseModel():
-                self._check(type(value))
-                return {name: self.known_by(one) for name, one in value if not (name == "id" and isinstance(value, BaseMessage))}
-            case _ if is_dataclass(value) and not isinstance(value, type):
-                self._check(type(value))
-                return {field.name: self.known_by(getattr(value, field.name)) for field in fields(value)}
-            case _:
-                return value
-
-    def _check(self, kind: type) -> None:
-        if not f"{kind.__module__}.".startswith(_FRAMEWORK) and (kind.__module__, kind.__name__) not in self._names:
-            raise InvalidConfig(
-                f"the state of the graph holds a {kind.__name__}: name its class, langgraph(..., classes=[{kind.__name__}])"
-            )
+def _content_block(part: str | File) -> dict[str, str]:
+    if isinstance(part, str):
+        return {"type": "text", "text": part}
+    kind = part.media_type.partition("/")[0]
+    block = {"type": kind, "base64": base64.b64encode(part.data).decode(), "mime_type": part.media_type}
+    return block if kind in ("image", "audio", "video") else {**block, "type": "file", "filename": f"{part.name}.{part.extension}"}
 
 
-class _RecordedNode(Runnable[Any, Any]):  # type: ignore[misc]
-    """A node whose work is done through the step that runs."""
-
-    def __init__(self, name: str, node: Runnable[Any, Any], records: _Records) -> None:
-        self.name = name
-        self._node = node
-        self._records = records
-
-    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
-        return self._node.invoke(input, config, **kwargs)
-
-    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002
-        async def work() -> list[Any]:
-            output = await self._node.ainvoke(input, config, **kwargs)
-            self._records.known_by(output)
-            return list(self._records.serde.dumps_typed(output))
-
-        kind, data = await recorded(str(self.name), self._records.known_by(input), work, (GraphBubbleUp,))
-        return self._records.serde.loads_typed((kind, data))
+def _default_output(final: Any, initial: Any, messages: str) -> Any:
+    if not isinstance(final, dict):
+        return final
+    if final.get("structured_response") is not None:
+        return final["structured_response"]
+    if messages not in final:
+        return final
+    given = initial.get(messages) if isinstance(initial, dict) else getattr(initial, messages, None)
+    last = _last_message(final[messages])
+    if last is not None and last.type not in ("human", "system") and not _is_input(last, final[messages], given):
+        return str(last.text)
+    rest = {key: value for key, value in final.items() if key not in (messages, "structured_response")}
+    if not rest:
+        raise NonRetryableError(f"The graph must add a reply to state[{messages!r}], but it added none. Select its result with output=.")
+    return rest
 
 
-def _without_retries(node: Any) -> Any:
-    """A copy of the node of `create_agent` that asks an OpenAI client, which then makes one request for each call; else the node.
-
-    LangChain has no setting for that in a call, and the node has its model only in a closure.
-    """
-    fn = getattr(node, "afunc", None)
-    if not isinstance(fn, FunctionType) or fn.__module__ != "langchain.agents.factory":
-        return node
-    cells = dict(zip(fn.__code__.co_freevars, fn.__closure__ or (), strict=True))
-    model: Any = cells["model"].cell_contents if "model" in cells else None
-    if getattr(model, "root_async_client", None) is None:
-        return node
-    client = model.root_async_client.with_options(max_retries=0)
-    cells["model"] = CellType(model.model_copy(update={"root_async_client": client, "async_client": client.chat.completions}))
-    made = copy.copy(node)
-    made.afunc = FunctionType(fn.__code__, fn.__globals__, fn.__name__, fn.__defaults__, tuple(cells.values()))
-    return made
+def _last_message(conversation: Any) -> BaseMessage | None:
+    items = conversation if isinstance(conversation, list) else [conversation]
+    try:
+        return convert_to_messages(items[-1:])[0] if conversation else None
+    except (ValueError, NotImplementedError):
+        return None
 
 
-def _recorded_graph(graph: Any, records: _Records) -> Any:
-    """A copy of a graph with recorded nodes, those of graphs inside of it included. LangGraph retries none of them."""
-    nodes = {}
-    for name, node in graph.nodes.items():
-        if isinstance(node.bound, Pregel):
-            inner = _recorded_graph(node.bound, records)
-            nodes[name] = node.copy({"bound": inner, "subgraphs": [inner], "retry_policy": None})
-        elif name == "__start__":
-            nodes[name] = node
-        else:
-            nodes[name] = node.copy({"bound": _RecordedNode(name, _without_retries(node.bound), records), "retry_policy": None})
-    return graph.copy({"nodes": nodes})
+def _is_input(last: BaseMessage, conversation: Any, given: Any) -> bool:
+    """Return True if the last message of the final conversation was already the last message of the input."""
+    before = _last_message(given)
+    return before is not None and before.content == last.content and len(conversation) <= (len(given) if isinstance(given, list) else 1)
+
+
+def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> Any:
+    """Return the response format of an agent, or else a type that accepts any value and names the classes in the graph's state."""
+    if is_prebuilt_agent(graph) and output is None:
+        strategy = inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals.get("initial_response_format")
+        return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
+    found = classes_within(graph.builder.output_schema, {})[0]
+    classes = [kind for kind in found if not is_typed_dict(kind) and kind is not graph.builder.output_schema]
+    return Union[(Any, *classes)]
+
+
+def _has_context_class(graph: _Graph) -> bool:
+    """Return True if LangGraph would convert a dict to a new context object, whose changes could not be tracked."""
+    schema = graph.context_schema
+    return isinstance(schema, type) and (dataclasses.is_dataclass(schema) or issubclass(schema, BaseModel))
+
+
+def _check_graph(graph: object) -> None:
+    if not isinstance(graph, Pregel):
+        advice = "Call graph.compile() first." if isinstance(graph, StateGraph) else "Pass the result of compile() or create_agent()."
+        raise InvalidConfig(f"graph must be a compiled graph, got {type(graph).__name__}. {advice}")
+    for one in graphs_within(graph):
+        if problem := unsupported_feature(one):
+            raise InvalidConfig(problem)
+
+
+def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object, on_outage: str) -> None:
+    inputs, outputs = (sorted(graph.builder.schemas[schema]) for schema in (graph.builder.input_schema, graph.builder.output_schema))
+    if prompt is prompt_parts and messages not in inputs:
+        raise InvalidConfig(f"messages must be one of the input fields {inputs}, got {messages!r}. Or build the input state with prompt=.")
+    if isinstance(output, str) and output not in outputs:
+        raise InvalidConfig(f"output must be a function or one of the output fields {outputs}, got {output!r}.")
+    if on_outage not in ("wait", "raise"):
+        raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
+
+
+def _check_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str]) -> None:
+    nodes = [node.bound for one in graphs_within(graph) for node in one.nodes.values()]
+    tools = {name: tool for node in nodes if isinstance(node, ToolNode) for name, tool in node.tools_by_name.items()}
+    for option, names in (("effects", effects), ("repeatable", repeatable)):
+        if isinstance(names, str):
+            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
+        unknown = sorted(set(names) - set(tools))
+        if unknown and is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values())):
+            raise InvalidConfig(f"{option} must name tools of the agent ({', '.join(sorted(tools))}), got {unknown}.")
+
+
+def _may_run_other_tools(tool: Any) -> bool:
+    """Return False only for a function that is known to use no runnable and no helper that could call one."""
+    function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
+    if not inspect.isfunction(function):
+        return True
+    try:
+        used = inspect.getclosurevars(function)
+    except ValueError:  # a variable that is assigned later
+        return True
+    values = (*used.nonlocals.values(), *used.globals.values())
+    return bool(_RUNNABLE_METHODS.intersection(function.__code__.co_names)) or any(map(inspect.isfunction, values))

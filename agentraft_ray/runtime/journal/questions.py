@@ -31,10 +31,15 @@ class AnswerForm:
 
         try:
             self._adapter = TypeAdapter(kind)
-            schema = json.dumps(self._adapter.json_schema())
+            self.schema = self.displayed(self._adapter.json_schema())
         except PydanticUserError as error:
             raise TypeError(f"schema must be a data type, got {kind!r:.100}: {error.message}") from None
-        self.schema = schema if len(schema) <= _MAX_SCHEMA_CHARS else "{}"
+
+    @staticmethod
+    def displayed(schema: dict[str, Any]) -> str:
+        """Return a JSON Schema as text, or the empty schema if it is too long to record."""
+        text = json.dumps(schema)
+        return text if len(text) <= _MAX_SCHEMA_CHARS else "{}"
 
     def read(self, answer: str) -> Any:
         """Parse an answer, which is JSON or the usual text form of a scalar. Raises ValueError with the reason if it is invalid."""
