@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
+import functools
 import inspect
 import threading
 from collections.abc import Callable
@@ -40,4 +41,6 @@ async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
 
 def is_async(function: Callable[..., Any]) -> bool:
     """Whether calling it gives an awaitable."""
+    while isinstance(function, functools.partial):  # `inspect` does not look for an async `__call__` inside a partial
+        function = function.func
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004

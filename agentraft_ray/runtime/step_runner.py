@@ -323,7 +323,7 @@ class RunningStep:
             )
         if away is not None and self._function.pure:
             away = msgspec.structs.replace(away, is_harmless=True)
-        causes = () if execution is None or error is None else execution.causes_of(error)
+        causes = () if execution is None or error is None else execution.causes_of(error, is_outage=away is not None)
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
 
 

@@ -7,6 +7,7 @@
     questions      questions and the validation of their answers
     scopes         the paths that identify calls
     delivery       the order in which outcomes reach step code
+    cancellation   holds back a cancellation until it is due
     failures       how exceptions are classified, recorded and rebuilt
     bridges        how code on another thread or event loop reaches the host's event loop
 

@@ -110,13 +110,8 @@ class Call:
         outermost = next((outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope)
         siblings = self._finished.setdefault(outermost, {})
         try:
-            with execution.opened(self.bridge, scope):
-                outcome = siblings.get(scope.path) or await self._replayed() or await self.produce()
-        except asyncio.CancelledError:
-            self.is_cancelled = True
-            event = self.cancellation()
-            self.bridge.soon(lambda: execution.record_cancellation(scope, event))
-            raise
+            with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
+                outcome = siblings.get(scope.path) or await self._replayed() or await self._produced()
         finally:
             self._finished.pop(scope, None)
         if outcome.outage is None:
@@ -191,11 +186,15 @@ class Call:
         return Outcome(encode_failure(error, outage), info, None, outage, error)
 
     async def wait_out(self, outcome: Outcome, backoff: Backoff) -> None:
-        """Wait until the function may run again after an outage. If it has changed tracked state, only a replay can undo that."""
+        """Wait until the function may run again after an outage.
+
+        The step is suspended instead if only a replay can repeat the function exactly: it has changed tracked state, or its own calls
+        have overlapped or were cancelled.
+        """
         assert outcome.cause is not None
         assert outcome.outage is not None
-        waiting = self.execution.wait_out(self.scope, self.spec.name, outcome.cause, outcome.outage, None if outcome.state else backoff)
-        await self.bridge.on_host(waiting)
+        in_place = backoff if self.scope.is_sequential and not outcome.state else None
+        await self.bridge.on_host(self.execution.wait_out(self.scope, self.spec.name, outcome.cause, outcome.outage, in_place))
 
     async def deliver(self, event: InnerCall) -> None:
         """Record the outcome of this call, and return when step code may see it."""
@@ -210,6 +209,15 @@ class Call:
         state, snapshot = self.spec.state, outcome.state
         if state is not None and snapshot is not None:
             await self._guarded(lambda: state.restore(snapshot))
+
+    async def _produced(self) -> Outcome:
+        try:
+            return await self.produce()
+        except asyncio.CancelledError:
+            self.is_cancelled = True
+            if not self.execution.is_closed:
+                await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation()))
+            raise
 
     async def _replayed(self) -> Outcome | None:
         execution = self.execution

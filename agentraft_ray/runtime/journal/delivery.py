@@ -43,6 +43,8 @@ class DeliveryOrder:
         self._skipped: deque[asyncio.Future[None]] = deque()
         self._new: deque[asyncio.Future[None]] = deque()
         self._has_diverged = False  # new outcomes no longer wait for replayed ones
+        self._overtaken: set[bytes] = set()  # skipped entries
+        self._overtaking = 0
         self._holds = 0
         self._idle_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -67,6 +69,19 @@ class DeliveryOrder:
             yield
         finally:
             self._release(_SETTLE_ITERATIONS)
+
+    def is_overtaken(self, path: bytes) -> bool:
+        """Return True if outcomes that are later in the log may have been delivered before the one at `path`."""
+        return self._has_diverged or path in self._overtaken
+
+    @contextmanager
+    def overtaking(self) -> Iterator[None]:
+        """Keep the order among replayed outcomes while one of them is recorded again and delivered as a new one."""
+        self._overtaking += 1
+        try:
+            yield
+        finally:
+            self._overtaking -= 1
 
     def replay(self, path: bytes, turn: asyncio.Future[None]) -> None:
         """Resolve `turn` when the requested outcome at `path` is due."""
@@ -110,11 +125,15 @@ class DeliveryOrder:
         if self._skipped:
             return self._skipped.popleft()
         head = next(iter(self._pending), None)
-        if head in self._waiters:
+        if head in self._waiters and not self._is_replay_paused:
             return self._waiters.pop(self._pending.popitem(last=False)[0])
         if self._new and (head is None or self._has_diverged):
             return self._new.popleft()
         return None
+
+    @property
+    def _is_replay_paused(self) -> bool:
+        return self._has_diverged and self._overtaking > 0
 
     def _release(self, iterations: int) -> None:
         if iterations:
@@ -130,7 +149,7 @@ class DeliveryOrder:
 
     def _tick(self) -> None:
         self._timer = None
-        self._idle_s += IDLE_TICK_S
+        self._idle_s += 0.0 if self._is_replay_paused else IDLE_TICK_S
         missing = list(takewhile(lambda entry: entry.path not in self._requested, self._pending.values()))
         unexpected = next((entry for entry in missing if not entry.is_inherited), None)
         if missing and self._idle_s >= (_INHERITED_IDLE_S if unexpected is None else self._idle_limit_s()):
@@ -141,4 +160,5 @@ class DeliveryOrder:
             else:
                 for entry in missing:
                     del self._pending[entry.path]
+                    self._overtaken.add(entry.path)
         self._advance()

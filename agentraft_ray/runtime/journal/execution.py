@@ -21,6 +21,7 @@ from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, Wait
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge, HostLoop
+from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray.runtime.journal.delivery import DeliveryOrder
 from agentraft_ray.runtime.journal.failures import explicit_causes, unavailable_service
 from agentraft_ray.runtime.journal.scopes import Scope
@@ -133,6 +134,7 @@ class Execution:
         self._handled = 0  # how many of them step code has continued after
         self._succeeded: set[str] = set()
         self._has_warned = False
+        self._replayed_s = 0.0  # the original duration of the replayed calls
         self._suspension: asyncio.TimerHandle | None = None
 
     # --- calls in progress ---------------------------------------------------------------------------------------------------
@@ -191,18 +193,38 @@ class Execution:
     async def replay(self, path: bytes) -> CallRecorded | None:
         """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
 
-        A call that step code cancelled has no outcome, so it waits to be cancelled again. If that does not happen, the result is None.
+        The step's own timers fire at other moments in a replay, so the record decides how a cancellation ends. A recorded result is
+        returned anyway, and the cancellation then applies to the caller's next wait. A recorded cancellation is raised when it is due. If
+        the step does not cancel that call again, the result is None.
         """
+        entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         with self._order.requested(path):
-            record = await self.read(self._entries.pop(path).position)
+            record = await cancellation.repeat(lambda: self.read(entry.position))
             turn = self._new_wait()
             self._order.replay(path, turn)
-            await turn
-            if record.stage != "cancelled":
-                return record
-            with self._order.held():
-                await self.sleep(record.seconds + self.limits.replay_idle_s)
-            return None
+            await cancellation.wait(turn)
+            is_late = entry.is_inherited and self._order.is_overtaken(path)
+            with self._order.overtaking() if is_late else nullcontext():
+                if record.stage == "cancelled" and not await self._await_cancellation(entry, record, cancellation, is_late=is_late):
+                    return None
+                if is_late:  # the next replay must deliver it at this point too
+                    await self._deliver_despite(cancellation, _as_reused(record))
+        self._replayed_s += record.seconds
+        if record.stage == "cancelled":
+            self._failures.append(_Failure(path, None))
+            cancellation.raise_now()
+        cancellation.pass_on()
+        return record
+
+    async def _await_cancellation(
+        self, entry: ReplayEntry, record: CallRecorded, cancellation: DeferredCancellation, *, is_late: bool
+    ) -> bool:
+        """Return True when the step has cancelled a call again, or False if it does not."""
+        if not cancellation.is_requested:
+            earlier_s = 0.0 if entry.is_inherited else self._replayed_s  # one timer may cover several calls
+            with nullcontext() if is_late else self._order.held(), cancellation.caught():
+                await self.sleep(earlier_s + record.seconds + self.limits.replay_idle_s)
+        return cancellation.is_requested
 
     async def skip_to(self, path: bytes, within: bytes) -> None:
         """See `StepJournal.skip_to`. Runs on the host's event loop."""
@@ -256,11 +278,20 @@ class Execution:
             await self.stop()
         return reply
 
-    def record_cancellation(self, scope: Scope, event: InnerCall) -> None:
-        """Record that step code cancelled a call. The record precedes everything that the step does afterwards."""
+    async def deliver_cancellation(self, scope: Scope, event: InnerCall) -> None:
+        """Record that step code cancelled a call, and return when the step may see that. Runs on the host's event loop."""
         if not self.is_closed:
+            await self._deliver_despite(DeferredCancellation(lambda: self.is_closed), self.outcome(scope, event))
             self._failures.append(_Failure(scope.path, None))
-            self.write_later(self.outcome(scope, event))
+
+    async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
+        """Record an outcome and return when it is due, even if the task is cancelled. Do not return if the attempt is over."""
+        write = self._enqueue(event)
+        self._waits.add(write.done)
+        write.done.add_done_callback(self._waits.discard)
+        await cancellation.wait(write.done)
+        if write.reply is None:
+            await cancellation.wait(self._new_wait())
 
     def write_later(self, event: InnerCall) -> None:
         """Queue an event without waiting for it. It still precedes all later events."""
@@ -328,14 +359,18 @@ class Execution:
         """Note that step code receives `error` from the call at `path`."""
         self._failures.append(_Failure(path, error, outage))
 
-    def causes_of(self, error: BaseException) -> tuple[bytes, ...]:
-        """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them."""
+    def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
+        """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them.
+
+        A failure counts if it is a cause of `error`, or if the step has made no call since. An outage is only caused by outages.
+        """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
         for index, failure in enumerate(self._failures):
-            if index >= self._handled or id(failure.error) in chain or (paths and failure.error is None):
+            is_suspect = index >= self._handled or id(failure.error) in chain
+            if failure.path and ((is_suspect and (failure.outage is not None or not is_outage)) or (paths and failure.error is None)):
                 paths.append(failure.path)
-        return tuple(filter(None, paths))
+        return tuple(paths)
 
     def outage_in(self, error: BaseException) -> Outage | None:
         """Return the outage that caused `error`. A replayed error reports the outage that was recorded with it."""
@@ -446,3 +481,21 @@ class Execution:
         due = min((pause.children_due for pause in waits if pause.children_due is not None), default=None)
         self.pause = Pause(children=tuple(wait for pause in waits for wait in pause.children), children_due=due) if waits else pauses[0]
         self._owner.suspend()
+
+
+def _as_reused(record: CallRecorded) -> InnerCall:
+    """Return an event that moves a recorded outcome to the end of the journal."""
+    is_effect = record.kind in ("effect", "run") and record.stage in ("ended", "reused")
+    return InnerCall(
+        record.id if is_effect else b"",
+        record.kind if is_effect else "call",
+        "cancelled" if record.stage == "cancelled" else "reused",
+        record.name,
+        record.arguments,
+        None if record.output is None else record.output.data,
+        record.error,
+        path=record.path,
+        is_delivered=True,
+        is_pinned=record.is_pinned,
+        state=record.state,
+    )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from agentraft_ray.identity import digest_of_parts
@@ -25,9 +27,10 @@ class Scope:
         is_turn: Whether the calls in this scope stay together when the journal is rewound to an effect.
         is_effect: Whether this is an effect in flight.
         is_pinned: Whether this node was open while an effect ran.
+        is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
     """
 
-    __slots__ = ("_counts", "is_effect", "is_pinned", "is_turn", "parent", "path")
+    __slots__ = ("_counts", "_open_calls", "is_effect", "is_pinned", "is_sequential", "is_turn", "parent", "path")
 
     def __init__(self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False) -> None:
         self.path = path
@@ -35,6 +38,8 @@ class Scope:
         self.is_turn = is_turn
         self.is_effect = False
         self.is_pinned = False
+        self.is_sequential = True
+        self._open_calls = 0
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
@@ -52,6 +57,24 @@ class Scope:
     def restart(self) -> None:
         """Number the children from the start again, because the function of this call runs again."""
         self._counts.clear()
+
+    @contextmanager
+    def called_by(self, caller: Scope | None) -> Iterator[None]:
+        """Track this call as one that the function of `caller` makes."""
+        if caller is None or caller not in self.lineage():  # a child run inherits its parent's context
+            yield
+            return
+        with _counting:
+            caller._open_calls += 1
+            caller.is_sequential &= caller._open_calls == 1
+        try:
+            yield
+        except asyncio.CancelledError:
+            caller.is_sequential = False
+            raise
+        finally:
+            with _counting:
+                caller._open_calls -= 1
 
     def lineage(self) -> Iterator[Scope]:
         """Yield this scope and then its ancestors."""

@@ -1,0 +1,73 @@
+"""Holds back the cancellation of a task, so that step code sees it at the same point in every execution."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, NoReturn, TypeVar
+
+__all__ = ["DeferredCancellation"]
+
+T = TypeVar("T")
+
+
+class DeferredCancellation:
+    """The cancellation requests that the current task receives during one call.
+
+    Args:
+        is_over: Returns True if the attempt has ended. Cancellations then pass immediately.
+    """
+
+    def __init__(self, is_over: Callable[[], bool]) -> None:
+        self._is_over = is_over
+        self._error: asyncio.CancelledError | None = None
+
+    @property
+    def is_requested(self) -> bool:
+        """Whether the task has been cancelled."""
+        return self._error is not None
+
+    @contextmanager
+    def caught(self) -> Iterator[None]:
+        """Leave the context without an exception if the task is cancelled."""
+        try:
+            yield
+        except asyncio.CancelledError as error:
+            if self._is_over():
+                raise
+            self._error = error
+
+    async def wait(self, future: asyncio.Future[T]) -> T:
+        """Return the result of `future`, even if the task is cancelled meanwhile."""
+        while not future.done():
+            with self.caught():
+                await asyncio.shield(future)
+        return future.result()
+
+    async def repeat(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Return the result of `work`. If the task is cancelled, `work` starts again in a task of its own."""
+        with self.caught():
+            return await work()
+        task = asyncio.create_task(work())
+        try:
+            return await self.wait(task)
+        finally:
+            task.cancel()
+
+    def raise_now(self) -> NoReturn:
+        """Raise the cancellation."""
+        assert self._error is not None
+        raise self._error
+
+    def pass_on(self) -> None:
+        """Apply the cancellation, if any, to the task's next wait. It lapses if the task first leaves the timeout that requested it."""
+        task = asyncio.current_task()
+        if self._error is not None and task is not None:
+            task.get_loop().call_soon(_cancel_again, task, task.cancelling(), self._error.args)
+
+
+def _cancel_again(task: asyncio.Task[Any], requests: int, arguments: tuple[Any, ...]) -> None:
+    if not task.done() and task.cancelling() >= requests:
+        task.uncancel()
+        task.cancel(*arguments[:1])
