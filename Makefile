@@ -103,7 +103,7 @@ test-agents: $(READY) ## test the adapters whose frameworks ask for older packag
 conformance: $(READY) ## compare AGENTS=300 generated agents per framework, bare and as interrupted steps (SEED=0, ARGS="langgraph ...")
 	@$(BIN)/python -m tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)
 
-sim: $(READY) ## run SEEDS=10000 simulated clusters FROM=0
+sim: $(READY) ## run SEEDS=10000 seeds of the cluster and replay simulations, starting at FROM=0
 	@$(BIN)/python -m tests.simulator --seeds $(SEEDS) --from $(FROM) $(ARGS)
 
 docs: $(READY) ## build the documentation into build/site; any warning fails

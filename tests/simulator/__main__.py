@@ -1,6 +1,6 @@
-"""Runs simulated worlds: one seed, or thousands on several cores.
+"""Runs the cluster simulation and the replay simulation: one seed, or thousands on several cores.
 
-    python -m tests.simulator --seeds 1000 --from 0
+    python -m tests.simulator --seeds 1000 --from 0 [--only replay]
 
 A seed that breaks a law prints the one command that repeats it.
 """
@@ -20,12 +20,16 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from tests.simulator.mutants import BUGS
+from tests.simulator.replay import mutants as replay_mutants
+from tests.simulator.replay import world as replay_world
 from tests.simulator.tally import Violation
 from tests.simulator.world import World
 
 __all__ = ["Outcome", "main", "repeat_command", "simulate", "simulate_many"]
 
 _CHUNK = 25
+_WORLDS = {"cluster": World, "replay": replay_world.World}
+_BUGS = {"cluster": BUGS, "replay": replay_mutants.BUGS}
 
 
 @dataclass(slots=True)
@@ -40,10 +44,10 @@ class Outcome:
     seen: Counter[str] = field(default_factory=Counter)
 
 
-def simulate(seed: int, bug: str | None = None, tell: Callable[[str], None] | None = None) -> Outcome:
+def simulate(seed: int, bug: str | None = None, tell: Callable[[str], None] | None = None, *, kind: str = "cluster") -> Outcome:
     """Run the world of `seed`, with a mutant if one is named. Deterministic: same seed, same digest."""
-    with BUGS[bug]() if bug else nullcontext():
-        world = World(seed, tell)
+    with _BUGS[kind][bug]() if bug else nullcontext():
+        world = _WORLDS[kind](seed, tell)
         try:
             world.run()
         except Violation as violation:
@@ -53,58 +57,65 @@ def simulate(seed: int, bug: str | None = None, tell: Callable[[str], None] | No
         return Outcome(seed, world.digest, seen=world.seen)
 
 
-def repeat_command(seed: int, bug: str | None = None) -> str:
+def repeat_command(seed: int, bug: str | None = None, *, kind: str = "cluster") -> str:
     """The one command that repeats a seed."""
-    return f"python -m tests.simulator --seeds 1 --from {seed}" + (f" --bug {bug}" if bug else "")
+    return f"python -m tests.simulator --seeds 1 --from {seed}" + (f" --bug {bug}" if bug else f" --only {kind}")
 
 
-def simulate_many(seeds: Iterable[int], bug: str | None = None, jobs: int = 1) -> Iterator[Outcome]:
+def simulate_many(seeds: Iterable[int], bug: str | None = None, jobs: int = 1, *, kind: str = "cluster") -> Iterator[Outcome]:
     """The outcomes of many seeds, in order, on `jobs` processes."""
     if jobs <= 1:
-        yield from map(partial(simulate, bug=bug), seeds)
+        yield from map(partial(simulate, bug=bug, kind=kind), seeds)
         return
     with ProcessPoolExecutor(jobs) as pool:
-        yield from pool.map(partial(simulate, bug=bug), seeds, chunksize=_CHUNK)
+        yield from pool.map(partial(simulate, bug=bug, kind=kind), seeds, chunksize=_CHUNK)
 
 
 def main(arguments: list[str] | None = None) -> int:
     """The command line; returns the exit status: 0 when every law was kept."""
-    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description="Simulate whole clusters from seeds.")
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description="Simulate clusters and interrupted steps from seeds.")
     parser.add_argument("--seeds", type=int, default=1000, help="how many")
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first seed")
-    parser.add_argument("--bug", choices=sorted(BUGS), help="plant this bug")
+    parser.add_argument("--only", choices=list(_WORLDS), help="run only this simulation")
+    parser.add_argument("--bug", choices=sorted(name for bugs in _BUGS.values() for name in bugs), help="plant this bug")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
     parser.add_argument("--verbose", action="store_true", help="print everything that happens")
     options = parser.parse_args(arguments)
+    kinds = [kind for kind in _WORLDS if (options.bug in _BUGS[kind] if options.bug else options.only in (None, kind))]
+    return 1 if sum(_run(kind, options) for kind in kinds) else 0
+
+
+def _run(kind: str, options: argparse.Namespace) -> int:
+    """Run one simulation, and return the number of seeds that broke an invariant."""
     seeds = range(options.first, options.first + options.seeds)
     started, broken, seen = time.monotonic(), 0, Counter[str]()
     if options.verbose:
-        outcomes: Iterator[Outcome] = (simulate(seed, options.bug, print) for seed in seeds)
+        outcomes: Iterator[Outcome] = (simulate(seed, options.bug, print, kind=kind) for seed in seeds)
     else:
-        outcomes = simulate_many(seeds, options.bug, options.jobs if len(seeds) > _CHUNK else 1)
+        outcomes = simulate_many(seeds, options.bug, options.jobs if len(seeds) > _CHUNK else 1, kind=kind)
     for done, outcome in enumerate(outcomes, 1):
         seen.update(outcome.seen)
         if outcome.law:
             broken += 1
-            _print_broken(outcome, options.bug, full=len(seeds) == 1)
+            _print_broken(outcome, options.bug, kind, full=len(seeds) == 1)
         if done % 1000 == 0 or (done % 100 == 0 and sys.stderr.isatty()):
             rate = done / (time.monotonic() - started)
-            print(f"{done} of {len(seeds)} seeds, {broken} broken, {rate:.0f} seeds/s", file=sys.stderr, flush=True)
-    _print_summary(len(seeds), broken, seen, time.monotonic() - started)
-    return 1 if broken else 0
+            print(f"{kind}: {done} of {len(seeds)} seeds, {broken} broken, {rate:.0f} seeds/s", file=sys.stderr, flush=True)
+    _print_summary(kind, len(seeds), broken, seen, time.monotonic() - started)
+    return broken
 
 
-def _print_broken(outcome: Outcome, bug: str | None, *, full: bool) -> None:
+def _print_broken(outcome: Outcome, bug: str | None, kind: str, *, full: bool) -> None:
     print(f"seed {outcome.seed} breaks a law: {outcome.what}")
     if full:
         print(outcome.trace)
-    print(f"  repeat it: {repeat_command(outcome.seed, bug)}", flush=True)
+    print(f"  repeat it: {repeat_command(outcome.seed, bug, kind=kind)}", flush=True)
 
 
-def _print_summary(seeds: int, broken: int, seen: Counter[str], seconds: float) -> None:
+def _print_summary(kind: str, seeds: int, broken: int, seen: Counter[str], seconds: float) -> None:
     for name in sorted(seen):
-        print(f"  {name:28} {seen[name]:>12,}")
-    print(f"{seeds:,} seeds, {broken:,} broken, {seconds:.1f} s")
+        print(f"  {name:40} {seen[name]:>12,}")
+    print(f"{kind}: {seeds:,} seeds, {broken:,} broken, {seconds:.1f} s")
 
 
 if __name__ == "__main__":

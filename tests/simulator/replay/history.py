@@ -1,0 +1,263 @@
+"""The simulation's own account of one step, and the checks of invariant 9 and of the table of what a retry replays.
+
+It sees what step code requests and receives, which functions really run, and the records that end an attempt. It identifies an entry by
+a `Key` of its own, and never reads the product's journal.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from itertools import count
+
+from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, Record, RolledBack, RunReopened, StepCommitted
+from agentraft_ray.taxonomy import FailureCause
+
+__all__ = ["CANCELLED", "TOKEN", "History", "Key", "Request", "Trace"]
+
+Key = tuple[str, ...]
+"""The enclosing calls and turns of an entry, followed by its own name, arguments and ordinal."""
+
+TOKEN = re.compile(r"<\w+>")
+"""Every result, error and free-form answer contains a token that is unique in its world."""
+
+CANCELLED = "cancelled"
+
+
+@dataclass(slots=True)
+class Trace:
+    """One execution of the step. `requested` and `received` hold the tick at which that happened."""
+
+    requested: dict[Key, int] = field(default_factory=dict)
+    received: dict[Key, int] = field(default_factory=dict)
+    effects: set[str] = field(default_factory=set)
+    replayed_up_to: int = -1
+    may_time_out: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A call of step code. `context` is its place in the program and a digest of everything that the code has received before."""
+
+    trace: Trace
+    key: Key
+    kind: str
+    context: str
+    is_caught: bool
+
+    @property
+    def runs_once(self) -> bool:
+        """Whether it is an effect or a child run."""
+        return self.kind in ("effect", "child", "approved", "declared")
+
+
+@dataclass(slots=True)
+class _Entry:
+    request: Request
+    outcome: str
+    tick: int  # of the first receipt
+    order: int | None  # the tick of the first receipt since the last retry, or None
+
+    @property
+    def has_failed(self) -> bool:
+        return self.outcome.startswith("error") or self.outcome == CANCELLED
+
+
+class History:
+    """The outcomes that one step has received, and that its next execution must therefore receive.
+
+    Args:
+        fail: Reports a broken rule, with details.
+        durable: The tokens that are in the logs.
+    """
+
+    def __init__(self, fail: Callable[[str, str], None], durable: set[str]) -> None:
+        self.trace = Trace()
+        self.has_retried = False
+        self.waived = ""  # the questions about skipped effects
+        self._fail = fail
+        self._durable = durable
+        self._ticks = count()
+        self._entries: dict[Key, _Entry] = {}
+        self._discarded: dict[Key, str] = {}  # outcomes that must not be replayed
+        self._produced: dict[Key, str] = {}  # the latest token of each function since the last retry
+        self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
+        self._performed: set[str] = set()
+        self._standing: set[str] = set()  # effects from before a rollback or fresh retry, until they are requested again
+        self._hint = ""
+        self._output: str | None = None
+        self._last_error: str | None = None
+        self._is_final = False
+
+    # --- step code -----------------------------------------------------------------------------------------------------------
+
+    def start(self) -> Trace:
+        """Begin an execution."""
+        if self._is_final:
+            self._fail("final errors are not retried", "the step runs again")
+        self.trace = Trace()
+        return self.trace
+
+    def requested(self, request: Request, name: str) -> None:
+        """Note a call of step code."""
+        request.trace.requested.setdefault(request.key, next(self._ticks))
+        if request.runs_once:
+            self._effects[request.key] = name
+            self._standing.discard(name)
+            request.trace.effects.add(name)
+
+    def running(self, key: Key) -> None:
+        """Check that the function of a call may run."""
+        self._discarded.pop(key, None)
+        if key in self._entries:
+            self._fail("no completed call is repeated", f"{key} runs again after the step received {self._entries[key].outcome}")
+        if self._produced.get(key) in self._durable:
+            self._fail("no completed call is repeated", f"{key} runs again after {self._produced[key]} was recorded")
+
+    def prompting(self, messages: str) -> None:
+        """Check that a live model call of an agent knows the latest hint and the effects that stand."""
+        if missing := [text for text in (self._hint, *sorted(self._standing)) if text not in messages]:
+            self._fail("an agent is told about hints and earlier effects", f"{missing} is not in {messages!r}")
+
+    def produced(self, key: Key, token: str) -> None:
+        """Note the result of a function."""
+        self._produced[key] = token
+
+    def performed(self, name: str) -> None:
+        """Note that an effect has happened."""
+        self._performed.add(name)
+
+    def received(self, request: Request, outcome: str) -> None:
+        """Check an outcome that step code receives."""
+        key, tick = request.key, next(self._ticks)
+        if missing := [token for token in TOKEN.findall(outcome) if token not in self._durable]:
+            self._fail("an outcome is recorded before the step sees it", f"{key}: {missing}")
+        if self._discarded.pop(key, None) == outcome:
+            self._fail("a retry repeats the discarded calls", f"{key} is replayed: {outcome}")
+        entry = self._entries.get(key)
+        if entry is not None and entry.outcome != outcome:
+            self._fail("replay gives the same outcomes", f"{key}: {entry.outcome}, then {outcome}")
+        if entry is None or entry.order is None:
+            self._add(_Entry(request, outcome, tick if entry is None else entry.tick, tick))
+        else:
+            self._check_replayed(request, entry)
+        request.trace.received.setdefault(key, tick)
+
+    def returned(self, output: str) -> None:
+        """Check the step's output."""
+        if self._output not in (None, output):
+            self._fail("replay gives the same output", f"{self._output}, then {output}")
+        self._output = output
+
+    def _add(self, entry: _Entry) -> None:
+        key, trace = entry.request.key, entry.request.trace
+        self._entries[key] = entry
+        due = [other for other, one in self._entries.items() if one.order is not None and other != key and other not in trace.received]
+        if missing := [other for other in due if self._outermost(other) == other]:
+            self._fail("replay keeps the order of outcomes", f"{key} is delivered before the earlier {missing[0]}")
+
+    def _check_replayed(self, request: Request, entry: _Entry) -> None:
+        key, trace = request.key, request.trace
+        if entry.request.context != request.context:
+            self._fail("replay takes the same course", f"{key}: {entry.request.context}, then {request.context}")
+        if key not in trace.received:
+            assert entry.order is not None
+            if entry.order < trace.replayed_up_to:
+                self._fail("replay keeps the order of outcomes", f"{key} is delivered after a later outcome")
+            trace.replayed_up_to = entry.order
+
+    def _outermost(self, key: Key) -> Key:
+        """Return the outermost entry with an outcome that encloses `key`, or else `key`."""
+        return next((key[:end] for end in range(1, len(key)) if key[:end] in self._entries), key)
+
+    # --- the end of an attempt -----------------------------------------------------------------------------------------------
+
+    def take(self, record: Record) -> None:
+        """Apply the rule for the way in which an attempt has ended."""
+        match record:
+            case AttemptFailed(cause=FailureCause.TIMED_OUT.value):
+                self._last_error = None
+                if not self.trace.may_time_out:
+                    self._fail("the timeout clock stops while a step waits", record.message)
+            case AttemptFailed():
+                self._failed(record)
+            case RolledBack() | RunReopened(is_fresh=True):
+                self._retry(keep=lambda _: False, discard=lambda _: True)
+                self._effects, self._performed, self._standing = {}, set(), self._standing | self._performed
+            case AttemptRejected() | RunReopened(steps=(_, *_)):
+                self._rewind()
+            case StepCommitted() if self._output is not None:
+                self._check_effects()
+        if isinstance(record, RolledBack | AttemptRejected) or (isinstance(record, RunReopened) and record.steps):
+            self._last_error, self._is_final = None, False
+        if isinstance(record, RolledBack | AttemptRejected):
+            self._hint = record.hint if isinstance(record, AttemptRejected) else ""
+
+    def _failed(self, record: AttemptFailed) -> None:
+        previous, self._last_error = self._last_error, record.message
+        self._is_final = "final error" in record.message and "'run.1." not in record.message
+        tokens = set(TOKEN.findall(record.message))
+        last_request = max(self.trace.requested.values(), default=-1)
+
+        def is_mentioned(entry: _Entry) -> bool:
+            return entry.has_failed and not tokens.isdisjoint(TOKEN.findall(entry.outcome))
+
+        def is_cause(entry: _Entry) -> bool:
+            key = entry.request.key
+            lineage = [self._entries[key[:end]] for end in range(1, len(key) + 1) if key[:end] in self._entries]
+            return all(is_mentioned(one) and not one.request.is_caught for one in lineage)
+
+        def is_innocent(entry: _Entry) -> bool:
+            was_handled = self.trace.received.get(entry.request.key, last_request) < last_request
+            return not entry.has_failed or (was_handled and bool(tokens) and bool(TOKEN.search(entry.outcome)) and not is_mentioned(entry))
+
+        if previous == record.message:
+            self._rewind()
+        elif previous is None:
+            self._retry(keep=is_innocent, discard=is_cause)
+        else:  # a different error counts as repeated unless the attempt made progress
+            is_protected = self._protected()
+            self._retry(keep=lambda entry: is_protected(entry) and is_innocent(entry), discard=is_cause)
+
+    def _rewind(self) -> None:
+        is_protected = self._protected()
+        self._retry(keep=lambda entry: is_protected(entry) and not entry.has_failed, discard=self._follows_all_effects)
+
+    def _protected(self) -> Callable[[_Entry], bool]:
+        """Return a test for the entries up to the end of the turn of the last effect."""
+        done = [key for key, one in self._entries.items() if one.request.runs_once and not one.has_failed and not self.waived]
+        last = max((self._entries[self._outermost(key)].tick for key in done), default=-1)
+        return lambda entry: entry.tick <= last or any(_share_a_turn(entry.request.key, key) for key in done)
+
+    def _follows_all_effects(self, entry: _Entry) -> bool:
+        trace = entry.request.trace
+        began = min(trace.requested[entry.request.key], entry.tick)
+        for key in self._effects:
+            outer = self._entries.get(self._outermost(key))
+            if outer is None or outer.outcome == CANCELLED or _share_a_turn(entry.request.key, key):
+                return False
+            if max(outer.tick, trace.received.get(outer.request.key, began)) >= began:
+                return False
+        return True
+
+    def _retry(self, keep: Callable[[_Entry], bool], discard: Callable[[_Entry], bool]) -> None:
+        """Start a retry. The rules leave open whether it replays the entries that pass neither test."""
+        kept = {key: entry for key, entry in self._entries.items() if keep(entry)}
+        for key, entry in self._entries.items():
+            if key not in kept and discard(entry) and not entry.request.runs_once and TOKEN.search(entry.outcome):
+                self._discarded[key] = entry.outcome
+        for entry in kept.values():
+            entry.order = None
+        self._entries, self._produced, self._output, self.has_retried = kept, {}, None, True
+
+    def _check_effects(self) -> None:
+        requested = self.trace.requested
+        covered = {name for key, name in self._effects.items() if any(key[:end] in requested for end in range(1, len(key)))}
+        skipped = [name for name in sorted(self._performed - covered - self.trace.effects) if name not in self.waived]
+        if skipped:
+            self._fail("a skipped effect needs a human", f"the step commits without {skipped}")
+
+
+def _share_a_turn(one: Key, other: Key) -> bool:
+    return any(segment.startswith("turn") and one[: end + 1] == other[: end + 1] for end, segment in enumerate(one))

@@ -1,0 +1,200 @@
+"""One planted bug for each rule of the journal. Each function takes the correct code and returns a broken version."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from itertools import count
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray.agents.agent_run import Turn
+from agentraft_ray.protocol import calls, outage
+from agentraft_ray.protocol.journal import Journal
+from agentraft_ray.protocol.messages import InnerCall
+from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, CallsForgotten, OwnerClaimed, RolledBack, RunReopened
+from agentraft_ray.protocol.run import Run
+from agentraft_ray.protocol.state import _APPLY, RunState
+from agentraft_ray.runtime import step_runner
+from agentraft_ray.runtime.child_runs import ChildRuns
+from agentraft_ray.runtime.journal import effects, step_journal
+from agentraft_ray.runtime.journal.bridges import Bridge
+from agentraft_ray.runtime.journal.call import Call
+from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
+from agentraft_ray.runtime.journal.delivery import DeliveryOrder
+from agentraft_ray.runtime.journal.effects import EffectHistory
+from agentraft_ray.runtime.journal.execution import Execution
+from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.step_journal import StepJournal
+from agentraft_ray.runtime.step_runner import RunningStep
+from agentraft_ray.taxonomy import FailureCause
+from tests.simulator.mutants import Bug, always, forgets, planted
+
+__all__ = ["BUGS"]
+
+
+async def _nothing(*_: Any, **__: Any) -> None:
+    pass
+
+
+# --- calls ---------------------------------------------------------------------------------------------------------------------
+
+
+def numbers_calls_per_attempt(_: Any) -> Any:
+    return property(lambda self: self._root)
+
+
+def omits_the_ordinal(path_of: Any) -> Any:
+    def first_path(self: Scope, key: bytes) -> Any:
+        self.restart()
+        return path_of(self, key)
+
+    return first_path
+
+
+def drops_errors(deliver: Any) -> Any:
+    return lambda self, event: deliver(self, event) if event.error is None else _nothing()
+
+
+def writes_behind(_: Any) -> Any:
+    async def deliver(self: Call, event: InnerCall) -> None:
+        self.execution.write_later(self.execution.outcome(self.scope, event))
+
+    return deliver
+
+
+def replays_immediately(_: Any) -> Any:
+    return lambda self, path, turn: turn.done() or turn.set_result(None)
+
+
+def records_cancellations_again(await_cancellation: Any) -> Any:
+    async def record_again(self: Execution, entry: Any, record: Any, *args: Any, **options: Any) -> Any:
+        is_cancelled = await await_cancellation(self, entry, record, *args, **options)
+        self.write_later(InnerCall(b"", "call", "cancelled", record.name, record.arguments, path=record.path, is_delivered=True))
+        return is_cancelled
+
+    return record_again
+
+
+# --- outages and errors --------------------------------------------------------------------------------------------------------
+
+
+def suspends_immediately(wait_out: Any) -> Any:
+    return lambda self, scope, name, error, found, backoff: wait_out(self, scope, name, error, found, None)
+
+
+def blames_all_failures(causes_of: Any) -> Any:
+    return lambda self, error, is_outage: causes_of(self, error, is_outage=False)
+
+
+def spares_the_breaker(wait: Any) -> Any:
+    def wait_released(run: Run, attempt: Any) -> None:
+        run.release(attempt, "released")
+        wait(run, attempt)
+
+    return wait_released
+
+
+def awaits_the_end_of_the_child(run: Any) -> Any:
+    async def run_to_the_end(*args: Any, **options: Any) -> Any:
+        while (result := await run(*args, **options)).is_parked:
+            await asyncio.sleep(10.0)
+        return result
+
+    return run_to_the_end
+
+
+# --- effects -------------------------------------------------------------------------------------------------------------------
+
+
+def forgets_approvals(approve: Any) -> Any:
+    async def approve_only(self: Turn, *args: Any) -> Any:
+        is_approved = await approve(self, *args)
+        self._approved.clear()
+        return is_approved
+
+    return approve_only
+
+
+def changes_the_key(idempotency_key: Any) -> Any:
+    numbers = count()
+    return lambda run, name, _: idempotency_key(run, name, next(numbers))
+
+
+# --- what the next attempt replays ---------------------------------------------------------------------------------------------
+
+
+def rewinds_after(cause: FailureCause, *, rewinds: bool) -> Any:
+    def make(forget: Any) -> Any:
+        def forget_otherwise(run: Run, attempt: Any, found: FailureCause, message: str, causes: tuple[bytes, ...]) -> None:
+            if found is cause:
+                run.persist(CallsForgotten(attempt.step, causes, run.now, rewinds=rewinds))
+            else:
+                forget(run, attempt, found, message, causes)
+
+        return forget_otherwise
+
+    return make
+
+
+def keeps_outcomes(apply: Any) -> Any:
+    def applied(self: RunState, record: Any) -> None:
+        before = {step: dict(journal.outcomes) for step, journal in self.journals.items()}
+        apply(self, record)
+        for step, outcomes in before.items():
+            self._journal(step).outcomes = outcomes
+
+    return applied
+
+
+def ignores_fresh(reopened: Any) -> Any:
+    return lambda self, record: reopened(self, replace(record, is_fresh=False))
+
+
+def changes_the_hint(failed: Any) -> Any:
+    def applied(self: RunState, record: AttemptFailed) -> None:
+        failed(self, record)
+        self.histories[record.step].hint = record.message
+
+    return applied
+
+
+BUGS: dict[str, Bug] = {
+    "identity_ignores_the_enclosing_call": planted((StepJournal, "scope", numbers_calls_per_attempt)),
+    "identity_ignores_the_ordinal": planted((Scope, "_path_of", omits_the_ordinal)),
+    "error_not_recorded": planted((Call, "deliver", drops_errors)),
+    "outcome_seen_before_it_is_recorded": planted((Call, "deliver", writes_behind)),
+    "replay_in_request_order": planted((DeliveryOrder, "replay", replays_immediately)),
+    "overtaken_outcome_keeps_its_position": planted((DeliveryOrder, "is_overtaken", always(False))),
+    "cancellation_not_recorded": planted((Execution, "deliver_cancellation", lambda _: _nothing)),
+    "cancellation_recorded_again": planted((Execution, "_await_cancellation", records_cancellations_again)),
+    "cancellation_not_deferred": planted((DeferredCancellation, "caught", lambda _: lambda self: contextlib.nullcontext())),
+    "outage_is_an_outcome": planted((Execution, "outage_in", always(None))),
+    "outage_restarts_the_step": planted((Execution, "wait_out", suspends_immediately)),
+    "outage_discards_handled_failures": planted((Execution, "causes_of", blames_all_failures)),
+    "parallel_calls_repeated_in_place": planted((Scope, "called_by", lambda _: lambda self, caller: contextlib.nullcontext())),
+    "timeout_clock_keeps_running": planted((RunningStep, "clock_stopped", lambda _: lambda self: contextlib.nullcontext())),
+    "final_error_retried": planted((step_runner, "is_final", always(False))),
+    "invalid_key_spares_the_breaker": planted((outage, "wait", spares_the_breaker)),
+    "waiting_child_holds_its_parent": planted((ChildRuns, "run", awaits_the_end_of_the_child)),
+    "approved_call_is_no_effect": planted((Turn, "approve", forgets_approvals)),
+    "effect_cancelled_with_its_caller": planted((Bridge, "shielded", lambda _: lambda self, work: work)),
+    "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
+    "skipped_effect_unnoticed": planted((EffectHistory, "check", lambda _: _nothing)),
+    "ambiguous_failure_repeats_the_effect": planted((effects, "_was_not_sent", always(True))),
+    "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
+    "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
+    "timeout_rewinds": planted((calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))),
+    "timeout_changes_the_hint": planted((_APPLY, AttemptFailed, changes_the_hint)),
+    "first_exception_rewinds": planted((calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=True))),
+    "first_exception_replays_its_cause": planted((Execution, "causes_of", always(()))),
+    "repeated_exception_does_not_rewind": planted((calls, "forget_after_failure", rewinds_after(FailureCause.RAISED, rewinds=False))),
+    "rejection_does_not_rewind": planted((_APPLY, AttemptRejected, keeps_outcomes)),
+    "manual_retry_does_not_rewind": planted((_APPLY, RunReopened, keeps_outcomes)),
+    "rewind_ignores_effects": planted((Journal, "rewind", lambda _: lambda self, position: self.forget(list(self.outcomes), position))),
+    "rewind_splits_a_turn": planted((Execution, "pin_open_calls", always(None))),
+    "rollback_keeps_the_journal": planted((_APPLY, RolledBack, keeps_outcomes)),
+    "fresh_retry_keeps_the_journal": planted((_APPLY, RunReopened, ignores_fresh)),
+    "agent_not_told_about_earlier_effects": planted((StepJournal, "has_earlier_effects", lambda _: False)),
+}

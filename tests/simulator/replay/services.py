@@ -1,0 +1,177 @@
+"""What step code calls: functions that take time and fail, effects that must happen once, and the human who answers questions."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from dataclasses import dataclass
+from itertools import count
+from typing import TYPE_CHECKING
+
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.protocol.run import EFFECT_GRACE_S
+
+if TYPE_CHECKING:
+    from tests.simulator.replay.history import Key
+    from tests.simulator.replay.interpreter import Interpreter
+    from tests.simulator.replay.world import Process, World
+
+__all__ = ["STEP_TIMEOUT_S", "InvalidKey", "Services"]
+
+STEP_TIMEOUT_S = 45.0
+_OUTAGES_S = (0.1, 2.0, 50.0)  # all are retried in place, and the longest exceeds the step's timeout
+_LONG_OUTAGE_S = 100.0
+_HANG_S = 2 * STEP_TIMEOUT_S
+_UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
+
+
+class InvalidKey(Exception):
+    """The error of a model provider's client for an invalid API key."""
+
+    __module__ = "openai"
+    status_code = 401
+
+
+class Declined(Exception):
+    """An ordinary error of a function."""
+
+
+@dataclass(slots=True)
+class _Effect:
+    """The latest execution of an effect. `is_certain` is False if a fault may have kept its outcome from the log."""
+
+    process: Process
+    began: float
+    key: str | None
+    has_happened: bool
+    is_running: bool = True
+    is_certain: bool = True
+
+
+class Services:
+    """The outside world of one simulation."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.may_suspend_for_outage = False
+        self._tokens = count()
+        self._back_at: dict[object, float] = {}
+        self._effects: dict[tuple[str, str], _Effect] = {}
+
+    def token(self, kind: str) -> str:
+        """Return a new token."""
+        return f"<{kind}{next(self._tokens)}>"
+
+    async def work(self, step: Interpreter, key: Key, *, is_sequential: bool) -> str:
+        """Do the work of a plain call. Unless its inner calls are sequential, an outage suspends the step."""
+        self._connect(step, key, is_retried_in_place=is_sequential)
+        await self._take_time(step)
+        token = self.token("v")
+        if step.is_live:
+            step.history.produced(key, token)
+        self._maybe_fail(step, token)
+        return token
+
+    async def perform(self, step: Interpreter, name: str, idempotency_key: str | None = None) -> str:
+        """Perform an effect."""
+        world, run = self.world, step.ctx.run_id
+        if not step.process.is_alive:
+            raise asyncio.CancelledError
+        self._connect(step, name)
+        earlier = self._effects.get((run, name))
+        has_happened = earlier is not None and earlier.has_happened
+        if earlier is not None and has_happened and (idempotency_key is None or idempotency_key != earlier.key):
+            world.fail("an effect happens once", f"{name} of {run}")
+        effect = self._effects[run, name] = _Effect(step.process, world.clock.now, idempotency_key, has_happened)
+        world.note("effect", run, name)
+        world.seen["keyed effect repeated"] += has_happened
+        try:
+            return await self._perform(step, name, effect)
+        finally:
+            effect.is_running = False
+            effect.is_certain &= world.clock.now - effect.began < EFFECT_GRACE_S
+            world.seen["effect outlives its attempt"] += step.process.is_alive and not step.is_live
+
+    async def _perform(self, step: Interpreter, name: str, effect: _Effect) -> str:
+        world, token = self.world, self.token("e")
+        is_ambiguous = world.chance("ambiguous_failure")
+        is_declined = not is_ambiguous and not effect.has_happened and world.chance("error")
+        if not is_declined and not (is_ambiguous and world.rng.random() < 0.5):
+            effect.has_happened = True
+            step.history.performed(name)
+        effect.is_certain = not is_declined and not is_ambiguous  # a manual retry asks about failed effects
+        await self._take_time(step)
+        if is_ambiguous:
+            raise ConnectionResetError("the service became unavailable")
+        if is_declined:
+            raise Declined(token)
+        return token
+
+    def answer(self, run: str, text: str) -> str:
+        """Return a human's truthful answer to a question."""
+        if found := _UNKNOWN_OUTCOME.match(text):
+            effect = self._effects.get((run, found[1]))
+            return "yes" if effect is not None and effect.has_happened else "no"
+        if "skips it" in text:
+            return "continue"
+        return self.world.rng.choice(("yes", "yes", "no")) if text.startswith("May the agent") else self.token("a")
+
+    def check_question(self, run: str, text: str) -> None:
+        """Check that a human is only asked about an effect when there is no other way."""
+        world, history = self.world, self.world.history(run)
+        if "skips it" in text:
+            world.seen["question about a skipped effect"] += 1
+            history.waived += text
+            if not history.has_retried:
+                world.fail("replay takes the same course", text)
+        elif found := _UNKNOWN_OUTCOME.match(text):
+            world.seen["question about an unknown outcome"] += 1
+            effect = self._effects.get((run, found[1]))
+            if effect is None or effect.process.has_crashed or (world.seen["crash"] and not effect.has_happened):
+                return
+            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < EFFECT_GRACE_S:
+                world.fail("an effect in flight is awaited and recorded", text)
+
+    def _connect(self, step: Interpreter, service: object, *, is_retried_in_place: bool = True) -> None:
+        """Raise if the service is unavailable."""
+        world, service = self.world, (step.ctx.run_id, service)
+        if not step.process.is_alive:
+            return
+        if service not in self._back_at:
+            self._back_at[service] = world.clock.now + self._draw_outage_s(step)
+        if world.clock.now < self._back_at[service]:
+            self.may_suspend_for_outage |= not is_retried_in_place
+            raise ConnectionRefusedError("the service is unavailable")
+        if step.is_live and world.chance("invalid_key"):
+            self.may_suspend_for_outage = True
+            raise InvalidKey("the model is unavailable with this key")
+
+    def _draw_outage_s(self, step: Interpreter) -> float:
+        world = self.world
+        is_long = world.chance("long_outage")
+        if not is_long and not world.chance("outage"):
+            return 0.0
+        self.may_suspend_for_outage |= is_long
+        world.excuse_parent(step)
+        return _LONG_OUTAGE_S if is_long else world.rng.choice(_OUTAGES_S)
+
+    async def _take_time(self, step: Interpreter) -> None:
+        world, process = self.world, step.process
+        if not process.is_alive:
+            return
+        process.maybe_interrupt()
+        seconds = world.rng.choice((0.0, 0.01, 0.2, 1.0)) * world.rng.random()
+        if step.is_live and world.chance("timeout"):
+            step.trace.may_time_out = True
+            process.loop.call_later(1.2 * seconds * world.rng.random(), lambda: step.is_live and step.ctx.host.expire())
+        if step.is_live and world.chance("hang"):
+            world.has_hung, seconds = True, _HANG_S
+        if seconds:
+            await asyncio.sleep(seconds)
+        process.maybe_interrupt()
+
+    def _maybe_fail(self, step: Interpreter, token: str) -> None:
+        if step.is_live and self.world.chance("error"):
+            raise Declined(token)
+        if step.is_live and self.world.chance("final_error"):
+            raise NonRetryableError(f"final error {token} of {step.ctx.run_id}.")
