@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import functools
 import gc
 import logging
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 
-from agentraft_ray.testing.adapter_conformance import Report, check_agent, generate_agents
+from agentraft_ray.testing.adapter_conformance import AgentSpec, Report, check_agent, generate_agents
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 
@@ -24,25 +26,31 @@ def parse_arguments() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def main() -> int:
-    arguments = parse_arguments()
+def check_framework(framework: str, specs: list[AgentSpec], arguments: argparse.Namespace) -> bool:
+    """Print the report for one framework, and return whether all agents passed."""
     if not arguments.only:
         logging.disable(logging.ERROR)  # Every injected timeout and failing tool is logged.
+    driver, total = driver_for(framework), Report()
+    gc.freeze()  # Otherwise every full collection walks through the framework's modules.
     gc.set_threshold(10_000)
-    specs, failures = generate_agents(arguments.agents, arguments.seed), 0
-    for framework in arguments.frameworks:
-        driver, total, started = driver_for(framework), Report(), time.process_time()
-        gc.freeze()  # Otherwise every full collection walks through the framework's modules.
-        for number in arguments.only or range(len(specs)):
-            report = asyncio.run(check_agent(driver, specs[number], timeout_s=arguments.timeout))
-            for spec, problem in report.failures:
-                print(f"FAILED {framework} agent {number}: {problem}\n{spec!r}\n", flush=True)
-            total += report
-            if len(total.failures) >= arguments.max_failures:
-                break
-        print(f"{framework} (seed {arguments.seed}, {time.process_time() - started:.0f} s of CPU): {total}", flush=True)
-        failures += len(total.failures)
-    return 1 if failures else 0
+    started = time.process_time()
+    for number in arguments.only or range(len(specs)):
+        report = asyncio.run(check_agent(driver, specs[number], timeout_s=arguments.timeout))
+        for spec, problem in report.failures:
+            print(f"FAILED {framework} agent {number}: {problem}\n{spec!r}\n", flush=True)
+        total += report
+        if len(total.failures) >= arguments.max_failures:
+            break
+    print(f"{framework} (seed {arguments.seed}, {time.process_time() - started:.0f} s of CPU): {total}", flush=True)
+    return not total.failures
+
+
+def main() -> int:
+    arguments = parse_arguments()
+    check = functools.partial(check_framework, specs=generate_agents(arguments.agents, arguments.seed), arguments=arguments)
+    with ProcessPoolExecutor(len(arguments.frameworks)) as pool:
+        passed = list(pool.map(check, arguments.frameworks))
+    return 0 if all(passed) else 1
 
 
 if __name__ == "__main__":
