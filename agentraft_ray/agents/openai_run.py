@@ -65,20 +65,34 @@ def check_options(config: RunConfig, session: object, conversation_id: object) -
 
 def check_agent(agent: Agent[Any]) -> None:
     """Raise InvalidConfig if an agent has a tool or a handoff that cannot be journaled."""
-    for tool in agent.tools:
-        _check_tool(agent, tool)
+    _check_tools(agent, agent.tools)
     for handoff in agent.handoffs:
         handoff_target(handoff)
 
 
-def _check_tool(agent: Agent[Any], tool: Any) -> None:
+@contextlib.contextmanager
+def _as_final_error() -> Iterator[None]:
+    """Fail the step without a retry if a check fails while the agent runs."""
+    try:
+        yield
+    except InvalidConfig as error:
+        raise NonRetryableError(str(error)) from None
+
+
+def _check_tools(agent: Agent[Any], tools: list[Any]) -> None:
+    for tool in tools:
+        if not isinstance(tool, (FunctionTool, *_HOSTED_TOOLS)):
+            _check_other_tool(agent, tool)
+
+
+def _check_other_tool(agent: Agent[Any], tool: Any) -> None:
     if isinstance(tool, agents.HostedMCPTool):
         if tool.tool_config.get("require_approval") != "never":
             raise InvalidConfig(
                 f"The HostedMCPTool of agent {agent.name!r} must have require_approval='never', because an approved call would run inside "
                 "a model request, which may be repeated. Use mcp_servers= for tools that need approval."
             )
-    elif not isinstance(tool, (FunctionTool, *_HOSTED_TOOLS)) and not (isinstance(tool, agents.ShellTool) and tool.executor is None):
+    elif not isinstance(tool, agents.ShellTool) or tool.executor is not None:
         raise InvalidConfig(
             f"The tools of agent {agent.name!r} must be function tools or hosted tools, got {type(tool).__name__}, whose calls would "
             "run again on replay. Wrap its executor in a function tool."
@@ -280,8 +294,9 @@ class Run:
 
         async def get_all_tools(context: Any) -> list[Any]:
             tools = await type(agent).get_all_tools(made, context)  # adds the tools of MCP servers
-            known = set(map(id, made.tools))
-            return [tool if id(tool) in known else self._tool(tool) for tool in tools]
+            with _as_final_error():
+                _check_tools(agent, tools)
+            return [self._tool(tool) for tool in tools]
 
         made.get_all_tools = get_all_tools
         return made
@@ -289,8 +304,8 @@ class Run:
     def _tool(self, tool: Any) -> Any:
         if not isinstance(tool, FunctionTool) or getattr(tool, _OWNER, None) is self:
             return tool
-        made = JournaledTool.copy_of(tool, self)
-        vars(made).update({_ORIGINAL: tool, _OWNER: self})
+        made = JournaledTool.copy_of(_original(tool), self)
+        vars(made).update({_ORIGINAL: _original(tool), _OWNER: self})
         return made
 
     def _handoff(self, handoff: Handoff[Any, Any]) -> Handoff[Any, Any]:
@@ -397,10 +412,8 @@ def _enter_nested(stack: contextlib.ExitStack, agent: Agent[Any], items: Any, op
     )
     if run is None or run.journal.ctx is not parent.journal.ctx:
         raise NonRetryableError("A RunState must come from a run in the same step. Pass the conversation as input items instead.")
-    try:
+    with _as_final_error():
         return stack.enter_context(run.entered(agent, options))
-    except InvalidConfig as error:
-        raise NonRetryableError(str(error)) from None
 
 
 def install_runner() -> AgentRunner:

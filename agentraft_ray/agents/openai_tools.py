@@ -20,6 +20,7 @@ from agents import FunctionTool, ItemHelpers, ToolApprovalItem, ToolGuardrailFun
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.tool import (
     _DEFAULT_FAILURE_HANDLED_ATTR,
+    default_tool_error_function,
     default_tool_timeout_error_message,
     invoke_function_tool,
     maybe_invoke_function_tool_failure_error_function,
@@ -99,6 +100,7 @@ class JournaledTool:
         """Return a copy of a tool whose calls, guardrails and conditions are journaled in `run`."""
         made, invoker = copy.copy(tool), cls(tool, run)
         made.on_invoke_tool, made.timeout_seconds = invoker, None
+        set_function_tool_failure_error_function(made, invoker._describe_cancellation)
         made.tool_input_guardrails = [invoker._guardrail(one) for one in tool.tool_input_guardrails or ()]
         made.tool_output_guardrails = [invoker._guardrail(one) for one in tool.tool_output_guardrails or ()]
         if callable(tool.is_enabled):
@@ -209,6 +211,15 @@ class JournaledTool:
         if text is not None and hasattr(tool.on_invoke_tool, "_on_handled_error"):
             tool.on_invoke_tool._on_handled_error(tool, error, context.tool_arguments, context)  # logs the error
         return text, getattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, False)
+
+    async def _describe_cancellation(self, context: ToolContext[Any], error: Exception) -> str | None:
+        """Return the text for a cancelled tool. The end of the attempt also cancels tools, and must not look like their failure."""
+        function = resolve_function_tool_failure_error_function(self.original, context)
+        if function is None or self._run.journal.journal.execution.is_closed:
+            return None
+        setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, function is default_tool_error_function)
+        text: str | None = await awaited(function(context, error))
+        return text
 
     async def _needs_approval(self, context: Any, _: dict[str, Any], call_id: str) -> bool:
         call = self._run.calls[call_id]
