@@ -33,7 +33,7 @@ from pydantic_ai.usage import UsageLimits
 
 from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.agents import current_step, pydantic_ai
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.model_server import ModelServer
 from agentraft_ray.testing.model_server import Reply as HttpReply
@@ -394,6 +394,28 @@ async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
         ).output
 
     await same_as_bare(Agent(scripted(log, calls("bill")), tools=[bill]), log)
+
+
+async def test_sub_agent_on_another_event_loop(log: list[Any]) -> None:
+    inner = Agent(scripted(log, calls("pay")), tools=[Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)])
+
+    def bill() -> str:
+        return asyncio.run(inner.run("Bill")).output
+
+    result = await run_step(pydantic_ai(Agent(scripted(log, calls("bill")), tools=[bill])), lambda _: "yes")
+    assert log == [["Go"], ["Bill"], "paid", ["Bill", "receipt"], ["Go", "done"]]
+    assert result.cost.tokens == 4 * TOKENS
+
+
+async def test_guardrail_agent_is_charged_and_its_verdict_is_final(log: list[Any]) -> None:
+    guard = Agent(scripted(log, "off topic"))
+
+    async def check(ctx: RunContext[None]) -> None:
+        raise NonRetryableError((await guard.run("Check")).output)
+
+    result = await run_step(pydantic_ai(Agent(scripted(log), capabilities=[Hooks(before_run=check)])))
+    assert_final(result, "off topic", log, 1)
+    assert result.cost.tokens == TOKENS
 
 
 async def test_sub_agent_can_stream(log: list[Any]) -> None:
