@@ -12,6 +12,7 @@ PROGRAMS = {
     "million": "Does a run of a million dependent steps end without an error?",
     "chaos": "Does everything hold while processes are killed?",
     "overhead": "What does a verified, durable step cost in one process?",
+    "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
     "throughput": "How many steps per second does a cluster make, and what limits it?",
     "peers": "How does it compare with LangGraph and DBOS?",
     "verifiers": "How well and how fast are outputs judged?",
@@ -43,7 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if name not in PROGRAMS:
         print(f"benchmarks: there is no program {name!r}\n\n{_usage()}", file=sys.stderr)
         return USAGE_ERROR
-    program = importlib.import_module(f"benchmarks.{name}.command")
+    program = importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command")
     try:
         return int(program.main(rest))
     except KeyboardInterrupt:

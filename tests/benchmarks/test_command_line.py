@@ -29,6 +29,6 @@ def test_a_user_who_stops_a_benchmark_sees_no_traceback(
     def stopped(words: Any) -> int:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(importlib.import_module(f"benchmarks.{program}.command"), "main", stopped)
+    monkeypatch.setattr(importlib.import_module(f"benchmarks.{program.replace('-', '_')}.command"), "main", stopped)
     assert main([program]) == INTERRUPTED
     assert capsys.readouterr().err == "\nbenchmarks: stopped\n"
