@@ -34,6 +34,7 @@ __all__ = ["Conversation", "Settings", "Team"]
 
 _FIRST, _LAST = HookOrder.SDK_FIRST - 1_000, HookOrder.SDK_LAST + 1_000
 _STACK_RESERVE = 80  # frames for a model call and its record
+_PAUSE = "agentraft:pause"
 _REFUSALS = frozenset({"n", "no", "false"})
 
 _Next = Callable[[Any], AsyncIterator[Any]]
@@ -51,7 +52,16 @@ class Settings:
 
 @dataclass(eq=False, slots=True)
 class _ToolCall:
-    """A tool call that a model requested. `answers` holds the answers to its interrupts, other than those of `HumanInTheLoop`."""
+    """A tool call that a model requested.
+
+    Attributes:
+        requested: The call in the model's message.
+        tool_use: The call as the hooks left it.
+        answers: The answers to its interrupts, other than those of `HumanInTheLoop`.
+        sub_agent: The agent that the tool runs, if it comes from `as_tool()`.
+        pauses: How many interruptions of that agent the caller has yet to go through.
+        events: The tool's events, from its end until the last of those pauses.
+    """
 
     conversation: Conversation
     index: int
@@ -60,6 +70,9 @@ class _ToolCall:
     answers: list[str] = field(default_factory=list)
     is_approved: bool = False
     uses_state: bool = False
+    sub_agent: Agent | None = None
+    pauses: int = 0
+    events: list[Any] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -207,6 +220,7 @@ class Team:
         self._check_invocation(agent, member, options)
         if options.get("invocation_state") is None:
             options["invocation_state"] = {}
+        caller = _handled_call.get()
         conversation = member.conversation = self._start(agent, member, options["invocation_state"])
         try:
             while True:
@@ -219,6 +233,8 @@ class Team:
                 if not interrupts:
                     return
                 prompt = await asyncio.gather(*map(conversation.answer, interrupts))
+                if caller is not None and caller.sub_agent is agent:
+                    caller.pauses += 1
         finally:
             conversation.state.close()
             member.conversation = None
@@ -360,30 +376,36 @@ class Conversation:
         is_declared = name in self._team.settings.effects
         if call is None and is_declared:
             self._team.reject(f"The effect {name!r} must be called by the model, got a direct call. Use current_step().once() instead.")
-        events: list[Any] = []
         if call is None or context.tool is None or context.tool.tool_type == "structured_output":
-            events += [event async for event in proceed(context)]
-        elif _is_sub_agent(context.tool) and not (is_declared or call.is_approved or call.answers):
-            await self._run_sub_agent(call, context, proceed, events)
-        else:
-            await self._run_tool(call, context, proceed, events)
+            async for event in proceed(context):
+                yield event
+            return
+        if not call.events:
+            call.sub_agent = context.tool.agent if _is_sub_agent(context.tool) else None
+            is_effect = is_declared or call.is_approved or call.answers
+            call.events = await (self._run_tool if call.sub_agent is None or is_effect else self._run_sub_agent)(call, context, proceed)
+        if call.pauses:  # In Strands, a sub-agent's interrupt also pauses its caller, which changes the order of the tool results.
+            call.pauses -= 1
+            raise InterruptException(Interrupt(f"{_PAUSE}:{call.index}:{call.pauses}", _PAUSE))
+        events, call.events = call.events, []
         for event in events:
             yield event
 
-    async def _run_sub_agent(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]) -> None:
+    async def _run_sub_agent(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
         """Enter a sub-agent in every replay, which rebuilds its conversation and its share of the limits from its own calls."""
         assert self._turn is not None
         shares_values = own_values(context.invocation_state).keys() - {"request_state"}
         async with self._state_lock if shares_values else contextlib.nullcontext():
             with self._turn.scope(f"sub-agent {call.index}"):
-                events += [event async for event in proceed(context)]
+                return [event async for event in proceed(context)]
 
-    async def _run_tool(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]) -> None:
+    async def _run_tool(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
         assert self._turn is not None
         name, arguments, tool_use_id = context.tool_use["name"], context.tool_use["input"], context.tool_use["toolUseId"]
         if call.answers and name not in self._team.settings.effects:
             arguments = {"input": arguments, "answers": call.answers}  # a refused call must not answer for one that is allowed later
         call.uses_state = len(self._calls) == 1 or _may_use_state(context.tool)
+        events: list[Any] = []
         exception: Any = None
         try:
             async with self._state_lock if call.uses_state else contextlib.nullcontext():
@@ -393,7 +415,7 @@ class Conversation:
                     arguments,
                     lambda: self._execute(call, context, proceed, events),
                     is_effect=bool(call.answers),
-                    is_sub_agent=_is_sub_agent(context.tool),
+                    is_sub_agent=call.sub_agent is not None,
                     uses_state=call.uses_state,
                 )
         except ToolInterrupted as stop:
@@ -403,10 +425,12 @@ class Conversation:
         except Exception as error:  # noqa: BLE001 - the result cannot be recorded, and Strands would show that to the model
             await self._run.fail(error)
         fields: Any = {"status": "success", "content": [{"text": result}]} if isinstance(result, str) else result
-        events.append(ToolResultEvent({"toolUseId": tool_use_id, **fields}, exception=exception))
+        call.pauses = fields.pop(_PAUSE, 0)
+        return [*events, ToolResultEvent({"toolUseId": tool_use_id, **fields}, exception=exception)]
 
     async def _execute(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next, events: list[Any]) -> dict[str, Any]:
         """Run a tool and return its result without the id, which differs if an effect is requested again."""
+        call.pauses = 0  # an earlier run may have ended in an outage
         if call.uses_state:
             self.state.mark()
         try:
@@ -420,7 +444,8 @@ class Conversation:
         if last.exception is not None:
             raise ToolFailed(json.dumps(last.tool_result["content"], default=str)) from last.exception
         content = [{"text": str(block["text"])} if set(block) == {"text"} else block for block in last.tool_result["content"]]
-        return {key: value for key, value in {**last.tool_result, "content": content}.items() if key != "toolUseId"}
+        result = {**last.tool_result, "content": content, **({_PAUSE: call.pauses} if call.pauses else {})}
+        return {key: value for key, value in result.items() if key != "toolUseId"}
 
     # --- interrupts ----------------------------------------------------------------------------------------------------------
 
@@ -429,7 +454,9 @@ class Conversation:
         turn = self._turn = self._turn or self._run.next_turn()
         calls, schema = self._calls_of(interrupt), self._team.settings.answers.get(interrupt.name)
         response: Any
-        if interrupt.name == HumanInTheLoop.name and schema is None:
+        if interrupt.name == _PAUSE:  # the sub-agent has asked already
+            response = True
+        elif interrupt.name == HumanInTheLoop.name and schema is None:
             [call] = calls
             call.is_approved = await turn.approve(call.index, call.tool_use["name"], call.tool_use["input"])
             response = "yes" if call.is_approved else _Refusal("no")

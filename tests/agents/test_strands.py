@@ -650,6 +650,18 @@ async def test_approved_effect_in_sub_agent_survives_rejection(provider: Provide
     assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 5)
 
 
+@pytest.mark.parametrize("effects", [(), ("helper",)])
+async def test_interrupted_sub_agent_reports_last_as_in_strands(provider: Provider, effects: tuple[str, ...]) -> None:
+    provider.scripts["main"] = [Says(tools=(("helper", {"input": "Go."}), ("look_up", {"key": "a"}))), DONE]
+    model = provider.bedrock()
+
+    def make_agent() -> Agent:
+        return agent_of(model, agent_of(model, role="helper", interventions=[HumanInTheLoop()]).as_tool(), look_up)
+
+    await check_replay(coordinator_of(strands(make_agent, effects=effects)), Task("Work."), answer=lambda _: "yes")
+    assert last_results(provider) == ["A", "Found.\n"]
+
+
 # --- rejected features -----------------------------------------------------------------------------------------------------------
 
 
