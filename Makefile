@@ -13,6 +13,7 @@ INSTALL_WITH ?=
 
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+READY_TO_RUN := $(VENV)/.ready-to-run
 SOURCES := agentraft_ray examples benchmarks
 
 # Images set it; a cluster is a dozen processes, and each would compile the package anew.
@@ -24,15 +25,18 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
 
-$(READY): pyproject.toml constraints.txt
+# Both install into the same environment. `make run` needs a small part of the development tools.
+$(READY): EXTRAS := dev
+$(READY_TO_RUN): EXTRAS := cluster,grounding
+$(READY) $(READY_TO_RUN): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed; name one with make PYTHON=..." >&2; exit 1; }
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@echo "installing into $(VENV) (once; a few minutes)"
+	@echo "installing agentraft-ray[$(EXTRAS)] into $(VENV) (once; up to a few minutes)"
 	@$(INSTALL_WITH) $(BIN)/python $(if $(INSTALL_WITH),,-m pip install --quiet --disable-pip-version-check) \
-		--constraint constraints.txt --editable '.[dev]'
-	@touch $@
+		--constraint constraints.txt --editable '.[$(EXTRAS)]'
+	@touch $@ $(READY_TO_RUN)
 
-run: $(READY) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")
+run: $(READY_TO_RUN) ## run a verified, durable pipeline over real files (ARGS="DIRECTORY --help ...")
 	@$(BIN)/python -m examples.audit_documents $(ARGS)
 
 # tests/conftest.py orders the work. Three processes keep two cores busy; with more, tests of live processes miss their deadlines.
@@ -111,7 +115,7 @@ docs: $(READY) ## build the documentation into build/site; any warning fails
 
 constraints: ## write the pinned versions anew from a clean environment, and those of the images
 	@rm -rf build/constraints && $(PYTHON) -m venv build/constraints
-	@build/constraints/bin/python -m pip install --quiet --disable-pip-version-check '.[dev,all,ray-serve]'
+	@build/constraints/bin/python -m pip install --quiet --disable-pip-version-check '.[dev,ray-serve]'
 	@{ sed -n '/^#/p' constraints.txt; build/constraints/bin/python -m pip freeze --all --exclude pip --exclude agentraft-ray; } > build/constraints.txt
 	@mv build/constraints.txt constraints.txt
 	@build/constraints/bin/python -m pip install --quiet --disable-pip-version-check uv

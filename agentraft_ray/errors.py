@@ -28,6 +28,7 @@ __all__ = [
     "LogCorrupted",
     "LogRewound",
     "MaxRetriesExceeded",
+    "MissingExtra",
     "NonRetryableError",
     "OutputMismatch",
     "OutputNotEncodable",
@@ -78,6 +79,10 @@ class InvalidPipeline(AgentRaftError, ValueError):
 
 class InvalidConfig(AgentRaftError, ValueError):
     """A setting that is out of range, unknown, or contradicts another one."""
+
+
+class MissingExtra(InvalidConfig, ImportError):
+    """A feature requires an optional dependency that is not installed. The message contains the install command."""
 
 
 class RunIdConflict(AgentRaftError):

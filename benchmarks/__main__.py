@@ -7,6 +7,9 @@ import os
 import sys
 from collections.abc import Sequence
 
+from agentraft_ray.errors import MissingExtra
+from agentraft_ray.extras import require_extra
+
 PROGRAMS = {
     "faults": "What does the layer buy where agents and verifiers err? (default)",
     "million": "Does a run of a million dependent steps end without an error?",
@@ -16,6 +19,15 @@ PROGRAMS = {
     "throughput": "How many steps per second does a cluster make, and what limits it?",
     "peers": "How does it compare with LangGraph and DBOS?",
     "verifiers": "How well and how fast are outputs judged?",
+}
+
+_EXTRAS = {
+    "faults": ("bench",),
+    "chaos": ("cluster",),
+    "overhead": ("bench",),
+    "throughput": ("bench", "cluster"),
+    "peers": ("bench",),
+    "verifiers": ("bench", "grounding"),
 }
 
 DEFAULT = "faults"
@@ -44,9 +56,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if name not in PROGRAMS:
         print(f"benchmarks: there is no program {name!r}\n\n{_usage()}", file=sys.stderr)
         return USAGE_ERROR
-    program = importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command")
     try:
-        return int(program.main(rest))
+        require_extra(f"python -m benchmarks {name}", *_EXTRAS.get(name, ()))
+        return int(importlib.import_module(f"benchmarks.{name.replace('-', '_')}.command").main(rest))
+    except MissingExtra as error:
+        print(f"benchmarks: {error}", file=sys.stderr)
+        return USAGE_ERROR
     except KeyboardInterrupt:
         print("\nbenchmarks: stopped", file=sys.stderr)
         return INTERRUPTED

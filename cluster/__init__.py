@@ -6,6 +6,8 @@ if not __name__.startswith("agentraft_ray."):
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from agentraft_ray.extras import require_extra
+
 if TYPE_CHECKING:
     from agentraft_ray.cluster.cluster import Cluster
     from agentraft_ray.cluster.coordinator import ClusterCoordinator, ClusterRun
@@ -29,4 +31,6 @@ def __getattr__(name: str) -> Any:
     """Loads Ray on first use: most commands of the command line do not need it."""
     if name not in _FILES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name not in {"ClusterSettings", "Progress"}:
+        require_extra(name, "cluster")
     return getattr(import_module(f"{__name__}.{_FILES[name]}"), name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.extras import importing_extra
 
 __all__ = ["run_on_gpus"]
 
@@ -14,13 +14,9 @@ def run_on_gpus(work: Callable[[], None], gpus: int, *, use_gpu: bool = True) ->
 
     `use_gpu=False` takes a CPU for each instead, to try it without a GPU.
 
-    Raises VerifierUnavailable where Ray Train is not installed.
+    Raises MissingExtra where Ray Train is not installed.
     """
-    try:
-        from ray.train import ScalingConfig  # noqa: PLC0415 - needs the extra ray[train]
+    with importing_extra(f"Training on {gpus} GPUs", "ray-train"):
+        from ray.train import ScalingConfig  # noqa: PLC0415
         from ray.train.torch import TorchTrainer  # noqa: PLC0415
-    except ImportError as missing:
-        raise VerifierUnavailable(
-            f"training on {gpus} GPUs needs Ray Train ({missing.name} is missing): pip install 'ray[train]'"
-        ) from None
     TorchTrainer(work, scaling_config=ScalingConfig(num_workers=gpus, use_gpu=use_gpu)).fit()

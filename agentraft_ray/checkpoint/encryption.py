@@ -18,6 +18,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
+from agentraft_ray.extras import importing_extra
 from agentraft_ray.identity import GENESIS
 
 if TYPE_CHECKING:
@@ -211,12 +212,8 @@ def _key_bytes(key: bytes | str) -> bytes:
 
 
 def _cipher_maker() -> Callable[[bytes], AESGCM]:
-    try:
+    with importing_extra("Encryption", "encryption"):
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415
-    except ImportError:
-        raise InvalidConfig(
-            "encryption needs the package cryptography, which is not installed: pip install 'agentraft_ray[encryption]'"
-        ) from None
     return AESGCM
 
 

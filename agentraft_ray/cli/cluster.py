@@ -20,6 +20,7 @@ from agentraft_ray.cli.options import json_option, store_options
 from agentraft_ray.cli.output import FAILED, OK, Printer, count
 from agentraft_ray.cluster.signals import wait_for_stop_signal
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.extras import require_extra
 from agentraft_ray.private_files import open_private, private_folder
 
 if TYPE_CHECKING:
@@ -68,6 +69,7 @@ def up(
       agentraft cluster up --detach --workers 4 --resume-all
       RAY_ADDRESS=head:6379 agentraft cluster up --store redis://db:6379/0
     """
+    require_extra("A cluster", "cluster")
     given = {"name": name, "workers": workers, "coordinators": coordinators or shards, "resume_all": resume_all}
     settings: dict[str, Any] = {one: getattr(place, one) for one in place.model_fields_set}
     settings |= {one: value for one, value in given.items() if value is not None}

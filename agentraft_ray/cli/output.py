@@ -113,14 +113,12 @@ class Printer:
         echo(clean(text), err=True)
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-        """Rows under their headings: with colours on a terminal, in plain columns elsewhere."""
+        """Print rows in aligned columns. click removes the colours unless the output is a terminal."""
         texts = [[_cell(one) for one in row] for row in rows]
-        if sys.stdout.isatty():
-            _rich_table(columns, texts)
-            return
         widths = [max(len(row[place]) for row in [list(columns), *texts]) for place in range(len(columns))]
-        for row in [[name.upper() for name in columns], *texts]:
-            echo("  ".join(text.ljust(width) for text, width in zip(row, widths, strict=True)).rstrip())
+        echo(click.style("  ".join(name.upper().ljust(width) for name, width in zip(columns, widths, strict=True)).rstrip(), bold=True))
+        for row in texts:
+            echo("  ".join(_coloured(text) + " " * (width - len(text)) for text, width in zip(row, widths, strict=True)).rstrip())
 
 
 def echo(text: str, *, err: bool = False) -> None:
@@ -176,14 +174,5 @@ def _cell(value: Any) -> str:
     return clean("" if value is None else str(value)).replace("\n", " ")
 
 
-def _rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    from rich.console import Console  # noqa: PLC0415 - only where there is a terminal
-    from rich.table import Table  # noqa: PLC0415
-    from rich.text import Text  # noqa: PLC0415
-
-    table = Table(box=None, header_style="bold", pad_edge=False)
-    for name in columns:
-        table.add_column(name)
-    for row in rows:
-        table.add_row(*(Text(text, style=_STYLES.get(text, "")) for text in row))
-    Console().print(table)
+def _coloured(text: str) -> str:
+    return click.style(text, fg=_STYLES[text]) if text in _STYLES else text

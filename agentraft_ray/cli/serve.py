@@ -12,7 +12,7 @@ import click
 
 from agentraft_ray.cli.options import json_option, store_options
 from agentraft_ray.cli.output import Printer
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.settings import ClusterSettings
@@ -62,7 +62,8 @@ def serve(
         _print_token(printer, new_token, scopes)
         return
     sys.path.insert(0, str(Path.cwd()))
-    _need_extra()
+    extras = ["ray-serve"] if ray_serve else ["cluster", "serve"] if cluster else ["serve"]
+    require_extra("The HTTP server", *extras)
     from agentraft_ray.cluster.settings import made  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
@@ -106,7 +107,7 @@ def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) ->
       agentraft monitor
       agentraft monitor --store redis://localhost:6379/0 --port 8701 --no-open
     """
-    _need_extra()
+    require_extra("The monitor", "serve")
     from agentraft_ray.cluster.settings import made  # noqa: PLC0415
     from agentraft_ray.serve.server import run  # noqa: PLC0415
     from agentraft_ray.serve.services import opened_here  # noqa: PLC0415
@@ -151,11 +152,3 @@ def _print_token(printer: Printer, name: str, scopes: tuple[str, ...]) -> None:
     printer.line(secret)
     printer.note("this is shown once; keep it secret. The line that makes it known, for the file of tokens:")
     printer.note(line)
-
-
-def _need_extra() -> None:
-    try:
-        import fastapi  # noqa: F401, PLC0415
-        import uvicorn  # noqa: F401, PLC0415
-    except ImportError as error:
-        raise InvalidConfig(f"the server needs the package {error.name}: pip install 'agentraft-ray[serve]'") from None

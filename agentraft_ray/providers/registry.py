@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
 import warnings
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.extras import install_command, missing_modules
 
 __all__ = ["LOCAL", "MODEL_VARIABLE", "PROVIDERS", "PROVIDER_VARIABLE", "FoundModel", "Provider", "choose", "find", "secrets_of"]
 
@@ -27,10 +27,7 @@ class Provider(NamedTuple):
 
     def is_installed(self) -> bool:
         """Whether the package can be imported; does not import it (a namespace package above it aside)."""
-        try:
-            return importlib.util.find_spec(self.package) is not None
-        except ModuleNotFoundError:
-            return False
+        return not missing_modules(self.extra)
 
     def has_credentials(self, environ: Mapping[str, str]) -> bool:
         """Whether the environment names credentials of this provider."""
@@ -46,7 +43,7 @@ class Provider(NamedTuple):
 
     def install_hint(self) -> str:
         """The command that installs what is missing."""
-        return f"pip install 'agentraft-ray[{self.extra}]'"
+        return install_command(self.extra)
 
 
 _SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")  # of the variables below; the others name things

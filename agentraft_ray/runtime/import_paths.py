@@ -30,10 +30,10 @@ def import_object(path: str) -> Any:
         raise InvalidConfig(f"{path!r} names a file; modules are imported by their names: '{module}:{attribute}'")
     try:
         found: Any = importlib.import_module(module_name)
-    except ImportError as error:
-        raise InvalidConfig(f"{path!r} cannot be imported here ({error}); put its module on the path of every process") from error
     except AgentRaftError:
         raise
+    except ImportError as error:
+        raise InvalidConfig(f"{path!r} cannot be imported here ({error}); put its module on the path of every process") from error
     except Exception as error:
         raise InvalidConfig(f"{path!r} cannot be imported: {described(error)}") from error
     for name in attribute.split("."):

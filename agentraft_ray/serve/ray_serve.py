@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from fastapi import FastAPI
+from agentraft_ray.extras import importing_extra
 
-from agentraft_ray.cluster.cluster import Cluster
+with importing_extra("Ray Serve", "ray-serve"):
+    from fastapi import FastAPI
+
+    from agentraft_ray.cluster.cluster import Cluster
+
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.signals import wait_for_stop_signal
-from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.cluster_host import opened_on_cluster
 from agentraft_ray.serve.server import Address
@@ -25,12 +28,10 @@ _ANSWERS_MAX = 1_000  # concurrent requests of a replica besides event streams: 
 def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int = 1) -> Any:
     """A Ray Serve application, for `serve.run` or a Serve configuration; its replicas join the deployment that `place` names.
 
-    Raises InvalidConfig where Ray Serve is not installed, or for a server without tokens.
+    Raises MissingExtra where Ray Serve is not installed, and InvalidConfig for a server without tokens.
     """
-    try:
-        from ray import serve  # noqa: PLC0415 - an extra of Ray's
-    except ImportError as error:
-        raise InvalidConfig(f"Ray Serve lacks the package {error.name}: pip install 'ray[serve]'") from None
+    with importing_extra("Ray Serve", "ray-serve"):
+        from ray import serve  # noqa: PLC0415
     refuse_open_door(settings.host, tokens_of(settings))
 
     def build() -> FastAPI:

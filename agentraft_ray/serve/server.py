@@ -17,10 +17,13 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-import uvicorn
-from fastapi import FastAPI
-from uvicorn.protocols.http.h11_impl import H11Protocol
-from uvicorn.server import ServerState
+from agentraft_ray.extras import importing_extra
+
+with importing_extra("The HTTP server", "serve"):
+    import uvicorn
+    from fastapi import FastAPI
+    from uvicorn.protocols.http.h11_impl import H11Protocol
+    from uvicorn.server import ServerState
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.serve.app import create_app

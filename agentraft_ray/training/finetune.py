@@ -9,14 +9,16 @@ import json
 import random
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import numpy as np
-
-from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import require_extra
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.prompt import PASS, classifier_texts
+
+if TYPE_CHECKING:
+    import numpy as np
 
 __all__ = ["BASE", "Settings", "finetune"]
 
@@ -55,12 +57,11 @@ class _Example(NamedTuple):
 def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Evaluation:
     """Train on four fifths of the requests, measure on the others, and write the model to `out`. Uses all GPUs of this machine; blocks.
 
-    Raises InvalidConfig for cases that lack right or wrong outputs, VerifierUnavailable without the packages of the extra `train`.
+    Raises InvalidConfig for cases that lack right or wrong outputs, MissingExtra without the extra `train`.
     """
-    try:
-        import torch  # noqa: PLC0415 - an extra
-    except ImportError:
-        raise VerifierUnavailable("training needs more packages: pip install 'agentraft-ray[train]'") from None
+    require_extra("Training a verifier", "train")
+    import torch  # noqa: PLC0415 - an extra
+
     train, test = _halves(_examples(cases, settings.tokens_max), settings.seed)
     for part in (train, test):
         if len({example.label == PASS for example in part}) < 2:
@@ -160,6 +161,8 @@ def _with_adapter(model: Any, rank: int) -> Any:
 
 def _measured(logits: np.ndarray, test: Sequence[_Example]) -> dict[str, tuple[int, int, int]]:
     """How many of the wrong and of the right outputs are rejected at the default threshold, as (count, of, requests)."""
+    import numpy as np  # noqa: PLC0415
+
     shares = np.exp(logits - logits.max(-1, keepdims=True))
     rejected = shares[:, 0] / shares.sum(-1) < 0.5
     is_right = np.array([one.label == PASS for one in test])

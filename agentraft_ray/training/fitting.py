@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import importlib.util
 import math
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
-import numpy as np
-
-from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.extras import importing_extra, require_extra
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.entailment import READER, ModelName
 from agentraft_ray.verifier.fitted import Head, Heads, step_of, vectors_of
+
+if TYPE_CHECKING:
+    import numpy as np
 
 __all__ = ["LABELS_MIN", "fit"]
 
@@ -28,7 +29,7 @@ _CHANCE_Z = 1.645  # one in twenty untrained heads exceeds it
 def fit(cases: Iterable[LabelledCase], model: str | os.PathLike[str] | None = None, revision: str = "") -> tuple[Heads, dict[str, str]]:
     """A head for each step with enough labels, and for each other step the reason why it has none. Blocks: some seconds a step.
 
-    Raises VerifierUnavailable without the packages of the extra `judge`, or where the model cannot be had.
+    Raises MissingExtra without the extra `judge`, and VerifierUnavailable where the model cannot be had.
     """
     name = ModelName.of(model or READER, revision)
     steps: dict[str, list[LabelledCase]] = defaultdict(list)
@@ -49,6 +50,9 @@ class _SaysNothing(ValueError):
 
 
 def _head(model: ModelName, cases: Sequence[LabelledCase]) -> Head:
+    with importing_extra("Fitting a verifier", "judge"):
+        import numpy as np  # noqa: PLC0415
+
     wrong = np.array([not case.is_right for case in cases])
     groups = np.array([case.group or f"\0{at}" for at, case in enumerate(cases)])
     if min(wrong.sum(), (~wrong).sum()) < LABELS_MIN:
@@ -56,8 +60,7 @@ def _head(model: ModelName, cases: Sequence[LabelledCase]) -> Head:
     requests = [len(set(groups[side])) for side in (~wrong, wrong)]
     if min(requests) < _FOLDS:
         raise _SaysNothing(f"its right outputs answer {requests[0]} requests, its wrong ones {requests[1]}; label some of {_FOLDS} or more")
-    if importlib.util.find_spec("sklearn") is None:
-        raise VerifierUnavailable("fitting needs the package scikit-learn: pip install 'agentraft-ray[judge]'")
+    require_extra("Fitting a verifier", "judge")
     vectors = vectors_of(model, [case.request for case in cases])
     scores = _scores_of_unseen(vectors, wrong, groups)
     if not _tells_apart(scores, wrong, requests):
@@ -74,6 +77,7 @@ def _head(model: ModelName, cases: Sequence[LabelledCase]) -> Head:
 
 def _scores_of_unseen(vectors: np.ndarray, wrong: np.ndarray, groups: np.ndarray) -> np.ndarray:
     """For each output the score of a head that saw no output to the same request."""
+    import numpy as np  # noqa: PLC0415
     from sklearn.model_selection import StratifiedGroupKFold  # noqa: PLC0415 - an extra
 
     scores = np.zeros(len(wrong))
@@ -95,6 +99,8 @@ def _line(vectors: np.ndarray, wrong: np.ndarray, strength: float) -> tuple[np.n
 
 def _tells_apart(scores: np.ndarray, wrong: np.ndarray, requests: Sequence[int]) -> bool:
     """Whether wrong outputs score higher than right ones more often than by chance (Mann and Whitney's test)."""
+    import numpy as np  # noqa: PLC0415
+
     pairs = np.sign(scores[wrong][:, None] - scores[~wrong][None, :])
     right, bad = requests
     return bool(pairs.mean() / 2 > _CHANCE_Z * math.sqrt((right + bad + 1) / (12 * right * bad)))

@@ -8,6 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, settable
@@ -53,7 +54,7 @@ class CompletenessVerifier(Verifier):
     repeated somewhere in the output: numbers by value and sign, text as whole words, people also by title and surname. Each is a list or
     a function of the request.
 
-    Raises InvalidConfig when nothing is required.
+    Raises InvalidConfig when nothing is required. Everything but `keys` reads text, which requires the extra `grounding`.
     """
 
     def __init__(
@@ -70,6 +71,8 @@ class CompletenessVerifier(Verifier):
         self._version = version
         if not self._wanted:
             raise InvalidConfig("a completeness verifier needs required=, sections=, keys= or values=")
+        if self._wanted.keys() != {"key"}:
+            require_extra("CompletenessVerifier with required=, sections= or values=", "grounding")
 
     @settable
     def name(self) -> str:

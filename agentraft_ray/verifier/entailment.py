@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import threading
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.extras import describe_missing, missing_modules, require_extra
 from agentraft_ray.taxonomy import Cost, ErrorType, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, settable
 from agentraft_ray.verifier.content import leaves, render, structured
@@ -103,9 +103,8 @@ _loaded: dict[ModelName, _Model] = {}
 
 def missing_packages() -> tuple[str, ...]:
     """What this process lacks to read with such a model."""
-    if importlib.util.find_spec("torch") and importlib.util.find_spec("transformers"):
-        return ()
-    return ("an entailment model needs the packages torch and transformers: pip install 'agentraft-ray[judge]'",)
+    message = describe_missing("An entailment model", "judge")
+    return (message,) if message else ()
 
 
 class _Model:
@@ -335,6 +334,8 @@ class EntailmentVerifier(Verifier):
         if not 0.0 <= doubt_over <= 1.0:
             raise InvalidConfig(f"doubt_over={doubt_over} must be a probability from 0 to 1")
         self._model = ModelName.of(model, revision)
+        if check is None and missing_modules("grounding"):
+            require_extra("EntailmentVerifier", "judge")  # includes grounding, so that one command installs everything
         self._check = check if check is not None else GroundingVerifier()
         self._doubt_over = doubt_over
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import CORRECTION_HINTS
+from agentraft_ray.extras import require_extra
 from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
@@ -86,6 +87,8 @@ class GroundingVerifier(Verifier):
     What it cannot see: names without capitals or in other letters than the source has, a single capitalised word that opens a sentence,
     German surnames without a title or a first name, keys of data unless `keys`, times, UUIDs and enums in typed fields, and whether a
     true value is used for the right thing outside of `slots`. An output without any claim passes.
+
+    Requires the extra `grounding`.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class GroundingVerifier(Verifier):
         keys: bool = False,
         version: str = "",
     ) -> None:
+        require_extra("GroundingVerifier", "grounding")
         self._sources: Given = given_to if sources is None else _kept(sources)
         self._allow = _kept(allow)
         self._slots = dict(slots or {})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import re
 from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
@@ -14,6 +13,7 @@ from typing import Any
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import missing_modules
 from agentraft_ray.limits import Price
 from agentraft_ray.providers.base import MAY_BE_BILLED, Completion
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
@@ -146,7 +146,7 @@ async def load_catalogue() -> None:
 
 @cache
 def _catalogue() -> Any:
-    if importlib.util.find_spec("genai_prices") is None:
+    if missing_modules("prices"):
         return None
     import genai_prices  # noqa: PLC0415 - an extra
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from agentraft_ray.blocking import in_thread, is_async
 from agentraft_ray.errors import CORRECTION_HINTS
+from agentraft_ray.extras import require_extra
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
@@ -45,6 +46,8 @@ class RecomputeVerifier(Verifier):
     1e-9 of their size); a bool is not a number. Where a number is expected, a text with just one number is read as that. The hint names
     places and never the expected value. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An exception in `fn` comes through,
     which the runtime takes as a fault. `blocking=True` runs a sync `fn` in a thread. Change `version` when the function changes.
+
+    The default comparison reads numbers in text, which requires the extra `grounding`.
     """
 
     def __init__(
@@ -56,6 +59,8 @@ class RecomputeVerifier(Verifier):
         blocking: bool = False,
         version: str = "",
     ) -> None:
+        if equal is None:
+            require_extra("RecomputeVerifier without equal=", "grounding")
         self._fn = fn
         self._equal = equal
         self._name = name

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import importing_extra, install_command
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
@@ -180,11 +181,9 @@ def _checker(schema: Any) -> Callable[[Any], list[_Flaw]]:
 
 
 def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
-    try:
-        import jsonschema  # noqa: PLC0415 - an extra
+    with importing_extra("A JSON Schema", "schema"):
+        import jsonschema  # noqa: PLC0415
         from jsonschema_specifications import REGISTRY  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415
-    except ImportError:
-        raise InvalidConfig("a JSON Schema needs the jsonschema package: pip install 'agentraft-ray[schema]'") from None
     kind = jsonschema.validators.validator_for(schema, default=jsonschema.Draft202012Validator)
     if schema and not any(name in kind.VALIDATORS or name in _ANNOTATIONS for name in schema):
         raise InvalidConfig(
@@ -199,7 +198,7 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
     named = {leaf for place, leaf in leaves(schema) if place.rpartition(".")[2] == "format"}
     unchecked = sorted(named & _PACKAGED_FORMATS - formats.checkers.keys())
     if unchecked:
-        raise InvalidConfig(f"to check the format {', '.join(unchecked)} takes another package: pip install 'agentraft-ray[schema]'")
+        raise InvalidConfig(f"to check the format {', '.join(unchecked)} takes another package: {install_command('schema')}")
     # An explicit registry: the default one would fetch an unknown $ref over the network.
     exact = jsonschema.validators.extend(kind, {"multipleOf": _multiple_of})
     validator = exact(schema, registry=REGISTRY, format_checker=formats)

@@ -7,6 +7,8 @@ from decimal import Decimal
 from functools import cache
 from typing import Any, NamedTuple
 
+from agentraft_ray.extras import require_extra
+
 __all__ = ["CURRENCIES", "Vocabulary", "conversions", "folded", "names_of_place", "vocabulary"]
 
 # If two languages disagree about a word, the later one counts: a billion is 10**9.
@@ -63,6 +65,7 @@ def folded(word: str) -> str:
 @cache
 def vocabulary() -> Vocabulary:
     """Read once in a process, which takes a good part of a second."""
+    require_extra("Reading values in text", "grounding")  # an unpickled verifier has skipped the check in its constructor
     from babel import Locale  # noqa: PLC0415 - takes its time, as all that is imported late here
     from babel.dates import get_day_names, get_month_names, get_period_names, get_quarter_names  # noqa: PLC0415
 

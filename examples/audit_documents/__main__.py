@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import AgentRaftError, Coordinator, RunResult, wrap
-from agentraft_ray.errors import FingerprintMismatch, InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.errors import FingerprintMismatch, InvalidConfig, MissingExtra, RunExpired, RunNotFound
+from agentraft_ray.extras import require_extra
 from examples.audit_documents import report
 from examples.audit_documents.checks import audit_verifier
 from examples.audit_documents.corpus import NoDocuments
@@ -31,9 +32,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # a terminal without ✓ shows ? instead
     try:
+        require_extra("This example", *(() if _is_in_process(options) else ("cluster",)), "grounding")
         audit = audit_of(options.directory, options.out)
         Path(audit.task.inputs["out"]).mkdir(parents=True, exist_ok=True)
-    except (NoDocuments, OSError) as reason:
+    except (MissingExtra, NoDocuments, OSError) as reason:
         print(f"audit_documents: {reason}", file=sys.stderr)
         return USAGE
     try:

@@ -649,7 +649,7 @@ def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft
         "from agentraft_ray.cli.main import main\n"
         "try: main(['--help'])\n"
         "except SystemExit: pass\n"
-        "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'rich', 'uvicorn'} & set(sys.modules)\n"
+        "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'uvicorn'} & set(sys.modules)\n"
         "print('heavy', sorted(heavy), file=sys.stderr)"
     )
     found = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)

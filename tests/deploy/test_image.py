@@ -63,7 +63,7 @@ def test_an_image_has_the_packages_of_its_extras_each_with_its_digest(image: str
 def test_images_have_the_tested_versions() -> None:
     tested, cpu, gpu = (pinned(path) for path in (ROOT / "constraints.txt", *sorted(DEPLOY.glob("requirements-*.txt"))))
     assert cpu.items() <= tested.items()
-    core = {canonicalize_name(Requirement(one).name) for one in PROJECT["dependencies"]} - {"numpy"}  # vLLM asks for an older one
+    core = {canonicalize_name(one.name) for one in (*map(Requirement, PROJECT["dependencies"]), *wanted("cluster"), *wanted("grounding"))}
     assert {name: gpu[name] for name in core} == {name: cpu[name] for name in core}, "all nodes of a cluster talk to each other"
 
 
@@ -74,8 +74,8 @@ def test_less_known_packages_have_a_reason() -> None:
         jsonschema jsonschema-specifications langchain langchain-core langchain-openai langgraph llama-index-core matplotlib mcp
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api opentelemetry-exporter-otlp-proto-http
         opentelemetry-sdk peft pint pydantic pydantic-ai-slim pydantic-settings pytest pytest-asyncio pytest-rerunfailures pytest-xdist ray
-        redis referencing rich ruff safetensors schemathesis scikit-learn scipy selenium setuptools smolagents starlette torch transformers
-        strands-agents uvicorn uvloop vllm
+        redis referencing ruff safetensors schemathesis scikit-learn scipy selenium setuptools smolagents starlette torch transformers
+        pyright strands-agents uvicorn uvloop vllm
     """.split()
     )
     asked = {one.name for extra in PROJECT["optional-dependencies"] for one in wanted(extra)}

@@ -94,7 +94,7 @@ def test_the_constraints_pin_plain_versions_of_everything_that_the_project_names
     assert [line for line in lines if not re.fullmatch(r"[A-Za-z0-9._-]+==[A-Za-z0-9.]+", line)] == []
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    apart = {"crewai", "google-adk", "judge", "llama-index", "train", "vllm"}  # tested in environments of their own
+    apart = {"crewai", "google-adk", "judge", "llama-index", "ray-train", "train", "vllm"}  # tested in environments of their own
     extras = {name: wanted for name, wanted in project["optional-dependencies"].items() if name not in apart}
     wanted = {
         re.split(r"[^A-Za-z0-9-]", one)[0] for one in [*project["dependencies"], *(one for extra in extras.values() for one in extra)]
@@ -106,5 +106,7 @@ def test_the_environment_with_vllm_has_everything_that_the_project_needs() -> No
     """Nothing is resolved there, so that what is missing would be missed by tests alone."""
     lines = (ROOT / "benchmarks" / "verifiers" / "requirements.txt").read_text().splitlines()
     there = {line.split("==")[0].lower().replace("_", "-") for line in lines}
-    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    assert {re.split(r"[^A-Za-z0-9-]", one)[0] for one in needed} - there == set()
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    needed = project["dependencies"] + [one for name in ("cluster", "grounding", "judge", "train", "vllm-client") for one in extras[name]]
+    assert {re.split(r"[^A-Za-z0-9-]", one)[0] for one in needed} - there == {"agentraft-ray"}

@@ -484,7 +484,7 @@ def test_the_key_is_not_in_the_repr() -> None:
 
 def test_without_cryptography_the_error_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cryptography.hazmat.primitives.ciphers.aead", None)
-    with pytest.raises(InvalidConfig, match=r"agentraft_ray\[encryption\]"):
+    with pytest.raises(InvalidConfig, match=r"agentraft-ray\[encryption\]"):
         EncryptingCipher(NEW)
 
 

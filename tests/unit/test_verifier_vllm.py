@@ -230,7 +230,7 @@ def test_the_environment_chooses_it_only_by_name(tmp_path: Path, monkeypatch: py
     for name, value in chosen.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(VerifierUnavailable, match="needs vLLM in this process"):
+    with pytest.raises(VerifierUnavailable, match=r"agentraft-ray\[vllm\]"):
         wrap(Pipeline([lambda ctx: "x"]), store="memory")
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import importlib.util
+import importlib
 import time
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
@@ -65,9 +66,8 @@ class HTTPEngine:
 
     def missing(self) -> tuple[str, ...]:
         """See `Verifier.missing`."""
-        if importlib.util.find_spec(_PACKAGE) is not None:
-            return ()
-        return (f"the verifier at {self.where} needs the package {_PACKAGE}: pip install {_PACKAGE}",)
+        message = describe_missing(f"The verifier at {self.where}", "vllm-client")
+        return (message,) if message else ()
 
     async def score(self, visit: Visit, texts: Sequence[str], left_s: float) -> Scores | VerifierFault:
         """See `Engines.score`; within `left_s`."""
@@ -157,7 +157,7 @@ class _Client:
     """One session with its connections; see `providers.connections.Client`."""
 
     def __init__(self, base: str, api_key: str | None, connect_timeout_s: float) -> None:
-        import aiohttp  # noqa: PLC0415 - comes with Ray; only for who is served elsewhere
+        import aiohttp  # noqa: PLC0415 - an extra
 
         self._base = base
         self._timeout = aiohttp.ClientTimeout

@@ -4,7 +4,6 @@ letter."""
 from __future__ import annotations
 
 import asyncio
-import importlib.util
 import math
 import os
 import time
@@ -14,6 +13,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
+from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray.providers.connections import current_visit
@@ -127,9 +127,8 @@ class VLLMVerifier(ThresholdVerifier):
     def missing(self) -> tuple[str, ...]:
         if self._http is not None:
             return self._http.missing()
-        if importlib.util.find_spec("vllm") is not None:
-            return ()
-        return (f"the verifier {self.name} needs vLLM in this process: see docs/vllm.md for the right package, or pass base_url=",)
+        message = describe_missing(f"The verifier {self.name}", "vllm")
+        return (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",) if message else ()
 
     def __repr__(self) -> str:
         return f"<VLLMVerifier {self.name}>"

@@ -1,0 +1,47 @@
+"""Check an environment that contains only the wheel and its required dependencies: its size, and the README's first example."""
+
+import compileall
+import re
+import subprocess
+import sys
+import tempfile
+from importlib.metadata import Distribution, distributions
+from importlib.util import cache_from_source
+from pathlib import Path
+
+MAX_PACKAGES = 20
+MAX_MEGABYTES = 50
+README = Path(__file__).resolve().parents[1] / "README.md"
+
+
+def installed_bytes(package: Distribution) -> int:
+    """Return the size of a package's files, including the bytecode that pip writes and uv does not."""
+    files = {Path(str(file.locate())) for file in package.files or ()}
+    for source in [file for file in files if file.suffix == ".py"]:
+        compileall.compile_file(source, quiet=2)
+        files.add(Path(cache_from_source(str(source))))
+    return sum(file.stat().st_size for file in files if file.is_file())
+
+
+def check_size() -> None:
+    packages = [package for package in distributions() if package.name not in {"pip", "setuptools"}]  # every venv has these
+    megabytes = sum(map(installed_bytes, packages)) / 1e6
+    print(f"core install: {len(packages)} packages, {megabytes:.0f} MB: {' '.join(sorted(package.name for package in packages))}")
+    assert len(packages) <= MAX_PACKAGES, f"the core install must have at most {MAX_PACKAGES} packages"
+    assert megabytes <= MAX_MEGABYTES, f"the core install must be at most {MAX_MEGABYTES} MB"
+
+
+def check_first_example() -> None:
+    code = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)[0]
+    expected = [line.rpartition("  # ")[2] for line in code.splitlines() if line.startswith("print(")]
+    with tempfile.TemporaryDirectory() as directory:
+        example = Path(directory, "example.py")
+        example.write_text(code)
+        printed = subprocess.check_output([sys.executable, example], cwd=directory, env={}, text=True)  # noqa: S603
+    assert printed.splitlines() == expected, printed
+    print("the README's first example prints:", expected)
+
+
+if __name__ == "__main__":
+    check_size()
+    check_first_example()

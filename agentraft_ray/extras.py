@@ -1,0 +1,89 @@
+"""Optional dependencies: the modules that each extra provides, and the error for an extra that is not installed."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from agentraft_ray.errors import MissingExtra
+
+__all__ = ["EXTRAS", "describe_missing", "importing_extra", "install_command", "missing_modules", "require_extra"]
+
+_GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
+
+EXTRAS: dict[str, tuple[str, ...]] = {
+    "cluster": ("ray", "uvloop"),
+    "grounding": _GROUNDING,
+    "serve": ("fastapi", "uvicorn"),
+    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),
+    "anthropic": ("anthropic",),
+    "bedrock": ("boto3",),
+    "google": ("google.genai",),
+    "openai": ("openai",),
+    "encryption": ("cryptography",),
+    "prices": ("genai_prices",),
+    "schema": ("jsonschema", "referencing"),
+    "bench": ("numpy", "scipy"),
+    "judge": ("numpy", "sklearn", "torch", "transformers", *_GROUNDING),
+    "train": ("accelerate", "numpy", "peft", "torch", "transformers"),
+    "vllm": ("vllm",),
+    "vllm-client": ("aiohttp",),
+}
+"""The modules whose presence shows that an extra is installed."""
+
+
+def install_command(*extras: str) -> str:
+    """Return the shell command that installs the extras.
+
+    >>> install_command("cluster", "serve")
+    "pip install 'agentraft-ray[cluster,serve]'"
+    """
+    return f"pip install 'agentraft-ray[{','.join(extras)}]'"
+
+
+def missing_modules(extra: str) -> list[str]:
+    """Return the modules of an extra that are not installed, without importing them."""
+    return [module for module in EXTRAS[extra] if not _is_installed(module)]
+
+
+def describe_missing(feature: str, *extras: str) -> str:
+    """Return a message with the command that installs the missing extras, or an empty string if all are installed."""
+    missing = {extra: modules for extra in extras if (modules := missing_modules(extra))}
+    if not missing:
+        return ""
+    return _message(feature, ", ".join(module for modules in missing.values() for module in modules), *missing)
+
+
+def require_extra(feature: str, *extras: str) -> None:
+    """Check that extras are installed, without importing them.
+
+    Args:
+        feature: The subject of the error message, such as "GroundingVerifier".
+        extras: Keys of `EXTRAS`.
+
+    Raises:
+        MissingExtra: An extra is not installed.
+    """
+    if message := describe_missing(feature, *extras):
+        raise MissingExtra(message)
+
+
+@contextmanager
+def importing_extra(feature: str, extra: str) -> Iterator[None]:
+    """Convert a missing module in a block of imports into `MissingExtra`."""
+    try:
+        yield
+    except ModuleNotFoundError as error:
+        raise MissingExtra(_message(feature, error.name or str(error), extra)) from error
+
+
+def _message(feature: str, modules: str, *extras: str) -> str:
+    return f"{feature} requires packages that are not installed ({modules}). Run: {install_command(*extras)}"
+
+
+def _is_installed(module: str) -> bool:
+    try:
+        return importlib.util.find_spec(module) is not None
+    except ModuleNotFoundError:  # the parent package is missing
+        return False
