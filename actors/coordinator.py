@@ -139,7 +139,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     deployment: str
     cluster: str
     index: int
-    coordinators: int = msgspec.field(name="shards")  # its name on the wire
+    coordinators: int
     store: StoreSpec
     groups: dict[str, list[str]]
     verifiers: list[str]

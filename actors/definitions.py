@@ -21,7 +21,7 @@ from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.protocol.plan import Plan, first_fingerprint_of
+from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.import_paths import import_object, path_of
 from agentraft_ray.values.annotations import with_types
@@ -206,8 +206,7 @@ def document_name(fingerprint: bytes) -> str:
 
 async def definition_in(store: RunStore, plan: Plan) -> bytes | None:
     """The definition by path of the pipeline with this plan, None where the store does not know it. Raises StoreError."""
-    found = await store.document(document_name(plan.fingerprint))
-    return found if found is not None else await store.document(document_name(first_fingerprint_of(plan.spec)))
+    return await store.document(document_name(plan.fingerprint))
 
 
 def _check_kind(found: object, kind: type, name: object) -> None:

@@ -502,7 +502,6 @@ class ClusterClient:
     def __init__(self, spec: CoordinatorSettings) -> None:
         self.name = spec.deployment
         self.coordinators = spec.coordinators
-        self.shards = spec.coordinators  # the old name
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # nor being closed
         self._spec = spec

@@ -32,14 +32,10 @@ class Setting(NamedTuple):
 
 
 class LayeredSettings(BaseSettings):
-    """Settings that are looked for in the usual places. `table` = theirs in the file, "" for its top; `what` names them in errors.
-
-    `renamed` maps old names to current ones. An old name works in every place; if a place has both, the current name wins.
-    """
+    """Settings that are looked for in the usual places. `table` = theirs in the file, "" for its top; `what` names them in errors."""
 
     table: ClassVar[str] = ""
     what: ClassVar[str] = ""
-    renamed: ClassVar[dict[str, str]] = {}
 
     @classmethod
     def settings_customise_sources(
@@ -51,22 +47,8 @@ class LayeredSettings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Where values come from, the first one wins."""
-        arguments = InitSettingsSource(settings_cls, _with_current_names(cls, init_settings()))
-        old_variables = InitSettingsSource(settings_cls, {name: os.environ[variable] for name, variable in _old_variables(cls).items()})
-        files = [InitSettingsSource(settings_cls, _with_current_names(cls, values)) for _, values in _in_files(cls.table)]
-        return (arguments, env_settings, old_variables, *files)
-
-
-def _with_current_names(settings: type[LayeredSettings], values: dict[str, Any]) -> dict[str, Any]:
-    old = {settings.renamed[name]: value for name, value in values.items() if name in settings.renamed}
-    return old | {name: value for name, value in values.items() if name not in settings.renamed}
-
-
-def _old_variables(settings: type[LayeredSettings]) -> dict[str, str]:
-    """The environment variables that use an old name, by the current name of their setting."""
-    prefix = settings.model_config.get("env_prefix", "")
-    current = {f"{prefix}{old}".upper(): name for old, name in settings.renamed.items()}
-    return {current[variable.upper()]: variable for variable in os.environ if variable.upper() in current}
+        files = [InitSettingsSource(settings_cls, values) for _, values in _in_files(cls.table)]
+        return (init_settings, env_settings, *files)
 
 
 def made(settings: type[S], **arguments: Any) -> S:
@@ -89,8 +71,7 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
     values = made(settings, **arguments)
     prefix = settings.model_config.get("env_prefix", "")
     environment = {name.upper() for name in os.environ}
-    arguments, old_variables = _with_current_names(settings, arguments), _old_variables(settings)
-    places = [(place, _with_current_names(settings, given)) for place, given in _in_files(settings.table)]
+    places = _in_files(settings.table)
     found = []
     for name, field in settings.model_fields.items():
         variable = f"{prefix}{name}".upper()
@@ -98,8 +79,6 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
             source = "argument"
         elif variable in environment:
             source = f"environment {variable}"
-        elif name in old_variables:
-            source = f"environment {old_variables[name]}"
         else:
             source = next((place for place, given in places if name in given), "default")
         found.append(Setting(name, _shown(getattr(values, name)), source, field.description or ""))
@@ -148,7 +127,6 @@ class ClusterSettings(LayeredSettings):
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
     what: ClassVar[str] = "cluster settings"
-    renamed: ClassVar[dict[str, str]] = {"shards": "coordinators"}
 
     name: str = Field("default", description="of the deployment; several of them can share a Ray cluster")
     coordinators: int = Field(1, ge=1, le=256, description="coordinator actors; runs are spread over them by their ids")
@@ -190,10 +168,6 @@ class ClusterSettings(LayeredSettings):
         "", description="import path 'module:function' of what every actor calls once, to configure OpenTelemetry or its logs"
     )
     resume_all: bool = Field(False, description="at start, resume every unfinished run of the store, except those that wait for a person")
-
-    @property
-    def shards(self) -> int:  # the old name of `coordinators`; a docstring would put it into the reference
-        return self.coordinators
 
     @property
     def group_count_max(self) -> int:

@@ -43,7 +43,6 @@ def cluster() -> None:
 @click.option("--name", help="Of the deployment (default: as configured); several can share a Ray cluster.")
 @click.option("--workers", type=click.IntRange(1), help="Workers for steps that ask for no resources.")
 @click.option("--coordinators", type=click.IntRange(1), help="Coordinators; runs are spread over them by their ids.")
-@click.option("--shards", type=click.IntRange(1), hidden=True)  # the old name of --coordinators
 @click.option(
     "--resume-all", is_flag=True, default=None, help="Resume every unfinished run of the store, except those that wait for a person."
 )
@@ -54,7 +53,6 @@ def up(
     name: str | None,
     workers: int | None,
     coordinators: int | None,
-    shards: int | None,
     resume_all: bool | None,
     detach: bool,
     printer: Printer,
@@ -70,7 +68,7 @@ def up(
       RAY_ADDRESS=head:6379 agentraft cluster up --store redis://db:6379/0
     """
     require_extra("A cluster", "cluster")
-    given = {"name": name, "workers": workers, "coordinators": coordinators or shards, "resume_all": resume_all}
+    given = {"name": name, "workers": workers, "coordinators": coordinators, "resume_all": resume_all}
     settings: dict[str, Any] = {one: getattr(place, one) for one in place.model_fields_set}
     settings |= {one: value for one, value in given.items() if value is not None}
     chosen = name or place.name
@@ -86,8 +84,7 @@ def up(
         reached = {"address": ray_session.address(), "auth_mode": ray_session.auth_mode()}
         note({"pid": os.getpid(), "name": launched.name, **reached, "is_ready": True})
         if printer.as_json:
-            sizes = {"coordinators": launched.coordinators, "shards": launched.coordinators}  # programs may read the old key
-            printer.document({"name": launched.name, **sizes, "pid": os.getpid()})
+            printer.document({"name": launched.name, "coordinators": launched.coordinators, "pid": os.getpid()})
         else:
             printer.line(f"cluster {launched.name!r} is up; programs join it with Cluster.connect(), Ctrl-C drains and ends it")
         sys.stdout.flush()

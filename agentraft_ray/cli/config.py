@@ -69,7 +69,7 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
       agentraft config show --sources
       agentraft config show --json | jq .serve.port
     """
-    from agentraft_ray.cluster.settings import ClusterSettings, explain  # noqa: PLC0415
+    from agentraft_ray.cluster.settings import explain  # noqa: PLC0415
     from agentraft_ray.cluster.stores import explain_here  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
@@ -79,8 +79,6 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
         document = {names[title]: {one.name: _displayed(one, sources) for one in settings} for title, settings in found.items()}
-        for table, renamed in (("cluster", ClusterSettings.renamed), ("serve", ServeSettings.renamed)):
-            document[table] |= {old: document[table][name] for old, name in renamed.items()}  # programs may read the old keys
         printer.document(document)
         return
     for title, settings in found.items():

@@ -19,7 +19,7 @@ from agentraft_ray.identity import digest, digest_of_parts
 from agentraft_ray.limits import OnOpen, Undecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
-__all__ = ["BudgetSpec", "Plan", "PlanSpec", "Policies", "StepSpec", "essence_of", "fingerprint_of", "first_fingerprint_of", "plan_of"]
+__all__ = ["BudgetSpec", "Plan", "PlanSpec", "Policies", "StepSpec", "essence_of", "fingerprint_of", "plan_of"]
 
 _PLAN_FORMAT = b"plan.2"
 _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")  # names come from models too, and `int` refuses other digits, and thousands of them
@@ -253,16 +253,6 @@ def essence_of(spec: PlanSpec) -> PlanSpec:
 def fingerprint_of(spec: PlanSpec) -> bytes:
     """The fingerprint of the plan of `spec`, which need not be sound."""
     return digest(_PLAN_FORMAT + msgspec.json.encode(essence_of(spec)))
-
-
-@lru_cache(maxsize=256)
-def first_fingerprint_of(spec: PlanSpec) -> bytes:
-    """The fingerprint as logs had it at first, when nearly all settings counted."""
-    # Compared as read from a log: a limit of 5 is written as an int and read as the float 5.0.
-    as_read = msgspec.msgpack.decode(msgspec.msgpack.encode(spec), type=PlanSpec)
-    # What is kept beside the log decides nothing.
-    decisive = replace(as_read, policies=replace(as_read.policies, keep_rejected=False))
-    return digest(b"plan.1" + msgspec.msgpack.encode(decisive))
 
 
 @lru_cache(maxsize=256)

@@ -18,7 +18,7 @@ from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import DIGEST_FRAME, GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.journal import Journal
-from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, first_fingerprint_of, plan_of
+from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -390,7 +390,7 @@ class RunState:
     def _admitted(self, record: RunAdmitted) -> None:
         if self.index or record.run != self.run_id:
             self._refuse(f"it admits run {record.run}")
-        if record.fingerprint != fingerprint_of(record.plan) and record.fingerprint != first_fingerprint_of(record.plan):
+        if record.fingerprint != fingerprint_of(record.plan):
             self._refuse("the fingerprint is not that of the plan")
         self.plan = plan_of(record.plan)
         self.task = record.task

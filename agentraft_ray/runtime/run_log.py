@@ -24,11 +24,11 @@ from agentraft_ray.errors import (
     StoreError,
 )
 from agentraft_ray.events import verdict_of
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest_of_parts
+from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.messages import Ready
-from agentraft_ray.protocol.plan import Plan, StepSpec, essence_of, first_fingerprint_of, plan_of
+from agentraft_ray.protocol.plan import Plan, StepSpec, essence_of, plan_of
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     OwnerClaimed,
@@ -62,11 +62,6 @@ __all__ = [
 
 
 _READ_RECORDS_MAX = 5_000
-
-
-def _first_admission_digest(task: TaskRecord, plan: Plan) -> bytes:
-    """What stores kept at first in place of `digest_of_task`."""
-    return digest_of_parts(task.goal.encode(), task.inputs, first_fingerprint_of(plan.spec))
 
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
@@ -189,15 +184,12 @@ class RunLogs:
         data = encode_record(record)
         return self.cipher.encrypt(run_id, index, data, head) if self.cipher.encrypts else data
 
-    def _is_admitted_as(self, meta: RunMeta, digest: bytes) -> bool:
-        return meta.admission == digest or meta.admission in self.cipher.blob_names(digest)  # the first release had no key for it
-
     async def refuse_another(self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta) -> None:
         """Check that the stored run `meta` is the one that was to be admitted. A finished run is, whatever pipeline it had: its log
         answers. Raises RunIdConflict, RunExpired, StoreError, LogCorrupted for a log under another key."""
-        is_same_task = self._is_admitted_as(meta, digest_of_task(task))
+        is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
         if meta.expired:
-            if is_same_task or self._is_admitted_as(meta, _first_admission_digest(task, plan)):
+            if is_same_task:
                 raise RunExpired(
                     f"run {run_id!r} has {meta.outcome} and its log has expired; use a new run id to run it again",
                     run_id=run_id,

@@ -477,12 +477,6 @@ async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Respons
     return _streamed(services, services.ledger.change_feed.updates(), _update_frame)
 
 
-@stream_router.get("/pulse", response_class=Response, include_in_schema=False)
-async def follow_changes_by_old_name(services: Serving, _: Reader, __: Streaming) -> Response:
-    """The old route of the change feed. Its events keep their old name."""
-    return _streamed(services, services.ledger.change_feed.updates(), lambda update: _update_frame(update, "beat"))
-
-
 def _streamed(services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]) -> Response:
     body = frames(source, encode, services.settings.heartbeat_s, services.closing)
     return StreamingResponse(body, media_type=EVENT_STREAM, headers={"cache-control": "no-store", "x-accel-buffering": "no"})
@@ -492,6 +486,6 @@ def _event_frame(event: Event) -> bytes:
     return frame(event.type.value, event.to_dict(), event.id)
 
 
-def _update_frame(update: FeedUpdate, event: str = "update") -> bytes:
+def _update_frame(update: FeedUpdate) -> bytes:
     data = {name: getattr(update, name) for name in FeedUpdate.__dataclass_fields__}
-    return frame(event, data)
+    return frame("update", data)

@@ -58,7 +58,6 @@ class ServeSettings(LayeredSettings):
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_SERVE_", extra="forbid", frozen=True)
     table: ClassVar[str] = "serve"
     what: ClassVar[str] = "server settings"
-    renamed: ClassVar[dict[str, str]] = {"patience_s": "client_timeout_s"}
 
     host: str = Field("127.0.0.1", description="where to listen; beyond loopback only with tokens of your own")
     port: int = Field(8700, ge=0, le=65535, description="the port; 0 takes one that is free")
@@ -85,10 +84,6 @@ class ServeSettings(LayeredSettings):
     heartbeat_s: float = Field(15.0, gt=0, description="a silent event stream says that it is still there")
     runs_max: int = Field(20_000, ge=1, description="runs that are driven here at a time; further submissions are put off")
     adopt_s: float = Field(15.0, gt=0, description="how often runs without an owner are found and resumed")
-
-    @property
-    def patience_s(self) -> float:  # the old name of `client_timeout_s`; a docstring would put it into the reference
-        return self.client_timeout_s
 
     @field_validator("pipelines", mode="before")
     @classmethod

@@ -96,7 +96,7 @@ def provider_and_model(verifier: str) -> tuple[str, str] | None:
 
     >>> provider_and_model("llm-bedrock:vendor.small-v1:0")
     ('aws.bedrock', 'vendor.small-v1:0')
-    >>> provider_and_model("hedged:llm-bedrock:small+llm-openai:mini:llm-openai:mini")  # the one that answered is last
+    >>> provider_and_model("review:llm-openai:mini")  # the one that answered is last
     ('openai', 'mini')
     """
     found = _MODEL.fullmatch(verifier)

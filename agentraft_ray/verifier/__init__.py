@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.calibration import Calibration, LabelledCase, Proportion, read_cases
     from agentraft_ray.verifier.callable import CallableVerifier
     from agentraft_ray.verifier.completeness import CompletenessVerifier
-    from agentraft_ray.verifier.composite import AllOf, CachedVerifier, HedgedVerifier, QuorumVerifier
+    from agentraft_ray.verifier.composite import AllOf, CachedVerifier, QuorumVerifier
     from agentraft_ray.verifier.entailment import EntailmentVerifier
     from agentraft_ray.verifier.fitted import FittedVerifier
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
@@ -33,7 +33,7 @@ else:
             "calibration": "Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completeness": "CompletenessVerifier",
-            "composite": "AllOf CachedVerifier HedgedVerifier QuorumVerifier",
+            "composite": "AllOf CachedVerifier QuorumVerifier",
             "entailment": "EntailmentVerifier",
             "fitted": "FittedVerifier",
             "grounding": "GroundingVerifier given_to",
@@ -63,7 +63,6 @@ __all__ = [
     "ErrorType",
     "FittedVerifier",
     "GroundingVerifier",
-    "HedgedVerifier",
     "LLMVerifier",
     "LabelledCase",
     "MockVerifier",

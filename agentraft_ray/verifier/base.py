@@ -72,7 +72,7 @@ class PaidCall:
 
 
 class Spending:
-    """One tally for all who work on a verdict: members of a panel, windows of a long output, a request and its hedge.
+    """One tally for all who work on a verdict: members of a panel, windows of a long output.
 
     A call that would exceed the `allowance` does not start. Verifiers that pay for their calls do so within `call`; those that ask
     others give each a `part`, so that they know what one of them had used when they cancel it.

@@ -14,7 +14,7 @@ from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.messages import VerdictReturned
 from agentraft_ray.protocol.records import StepCommitted
 from agentraft_ray.taxonomy import Allowance, VerdictKind
-from agentraft_ray.verifier import CachedVerifier, HedgedVerifier, QuorumVerifier
+from agentraft_ray.verifier import CachedVerifier, QuorumVerifier
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
 from tests.unit.judges import Model, judge, says
@@ -125,14 +125,11 @@ async def test_a_run_on_a_cluster_begins_no_verdict_that_would_exceed_its_budget
 
 
 @server
-async def test_panels_and_hedges_pay_for_what_they_cancel_on_a_cluster_too(cluster: LocalCluster) -> None:
+async def test_panel_is_charged_for_cancelled_calls_on_a_cluster(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    slow = [Model(gate=asyncio.Event()) for _ in range(2)]
-    panel = QuorumVerifier([judge(Model()), judge(Model()), judge(slow[0])], rule="k_of_n")
-    hedge = HedgedVerifier(judge(slow[1]), judge(Model()), hedge_after_s=0.01)
-    for number, (verifier, known) in enumerate(((panel, 0.22), (hedge, 0.11))):
-        result = await client.run(client.host([step("a")], verifier), f"run{number}")
-        assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(known))
+    panel = QuorumVerifier([judge(Model()), judge(Model()), judge(Model(gate=asyncio.Event()))], rule="k_of_n")
+    result = await client.run(client.host([step("a")], panel), "run")
+    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.22))
 
 
 @server

@@ -422,14 +422,6 @@ async def test_one_client_cannot_take_all_streams() -> None:
             assert answer.status_code == 200
 
 
-@pytest.mark.parametrize(("path", "event"), [("/v1/changes", "update"), ("/v1/pulse", "beat")])
-async def test_the_change_feed_also_answers_at_its_old_route(path: str, event: str) -> None:
-    async with served() as server, server.client.stream("GET", path) as answer:
-        first = await anext(frames_of(answer))
-        assert (first["event"], first["data"]["is_partial"]) == (event, True)
-        assert "/v1/pulse" not in (await server.client.get("/v1/openapi.json")).json()["paths"]
-
-
 async def test_the_change_feed_lists_the_runs_that_changed() -> None:
     async with served() as server, server.client.stream("GET", "/v1/changes") as answer:
         updates = frames_of(answer)

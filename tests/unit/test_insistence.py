@@ -33,7 +33,6 @@ from agentraft_ray.verifier import (
     CachedVerifier,
     CallableVerifier,
     CompletenessVerifier,
-    HedgedVerifier,
     QuorumVerifier,
     RecomputeVerifier,
     SchemaVerifier,
@@ -140,7 +139,6 @@ OPINIONS = {
     "all of": AllOf(RulesVerifier(), editor()),
     "a majority with one fact in it": QuorumVerifier([RulesVerifier(min_length=100), editor(), editor("reader")], rule="k_of_n"),
     "cached": CachedVerifier(editor()),
-    "hedged": HedgedVerifier(editor(), hedge_after_s=5.0),
 }
 
 

@@ -20,12 +20,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunIdConflict
-from agentraft_ray.identity import GENESIS, chain, digest_of_parts
 from agentraft_ray.limits import Budget
-from agentraft_ray.protocol.plan import first_fingerprint_of
-from agentraft_ray.protocol.records import RunAdmitted, encode_record
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, plan_of_pipeline
-from agentraft_ray.runtime.run_log import task_record
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
 TASK = Task("Write it", {"pages": 2}, id="r")
@@ -116,21 +111,6 @@ async def test_a_run_whose_log_has_expired_is_known_by_its_task() -> None:
             await coordinator(store, one).run(TASK)
     with pytest.raises(RunIdConflict):
         await coordinator(store, pipeline).run(Task("Another", id="r"))
-
-
-async def test_a_run_of_an_earlier_release_continues() -> None:
-    """Its log has the first kind of fingerprint, and the store the first kind of admission."""
-    store, task = InMemoryCheckpointStore(), task_record(TASK, QUICK)
-    plan = plan_of_pipeline(steps(), RulesVerifier(), RunSettings(limits=QUICK))
-    first = first_fingerprint_of(plan.spec)
-    stored = encode_record(RunAdmitted("r", task, plan.spec, first, 1.0))
-    await store.admit("r", digest_of_parts(task.goal.encode(), task.inputs, first), stored, chain(GENESIS, stored))
-    here = coordinator(store)
-    assert (await here.run(TASK)).status == "waiting"
-    await here.approve("r", "send")
-    assert (await here.run(TASK)).output == "sent"
-    with pytest.raises(RunIdConflict, match="its goal differs"):
-        await here.run(Task("Another", {"pages": 2}, id="r"))
 
 
 def release(*, is_new: bool) -> Pipeline:

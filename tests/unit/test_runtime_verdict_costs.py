@@ -31,7 +31,7 @@ from agentraft_ray import (
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.protocol.records import StepCommitted, decode_record
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier import CachedVerifier, Calibration, HedgedVerifier, LabelledCase, QuorumVerifier
+from agentraft_ray.verifier import CachedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.unit.judges import Model, judge, says
 
 QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
@@ -114,14 +114,11 @@ async def test_a_verdict_under_way_when_the_run_is_cancelled_is_booked() -> None
     assert result.cost.tokens > 1_010 + 400
 
 
-async def test_panels_and_hedges_pay_for_what_they_cancel_in_a_run_too() -> None:
-    slow = [Model(gate=asyncio.Event()) for _ in range(2)]
-    panel = QuorumVerifier([judge(Model()), judge(Model()), judge(slow[0])], rule="k_of_n")
-    hedge = HedgedVerifier(judge(slow[1]), judge(Model()), hedge_after_s=0.01)
-    for verifier, known in ((panel, 0.22), (hedge, 0.11)):
-        result = await run([text], verifier)
-        assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(known))
-    assert [one.cancelled for one in slow] == [1, 1]
+async def test_panel_is_charged_for_cancelled_calls() -> None:
+    slow = Model(gate=asyncio.Event())
+    result = await run([text], QuorumVerifier([judge(Model()), judge(Model()), judge(slow)], rule="k_of_n"))
+    assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.22))
+    assert slow.cancelled == 1
 
 
 # --- repeated verdicts -------------------------------------------------------------------------------------------------------

@@ -27,7 +27,6 @@ from agentraft_ray.verifier import (
     CachedVerifier,
     Calibration,
     CallableVerifier,
-    HedgedVerifier,
     LabelledCase,
     LLMVerifier,
     Proportion,
@@ -344,8 +343,7 @@ def test_verifiers_made_of_others_name_the_calibrations_of_all_their_models() ->
     high = Criticality.HIGH
     assert RulesVerifier().calibrations(high) == ()
     assert CallableVerifier(bool).calibrations(high) == (None,)
-    assert CachedVerifier(calibrated).calibrations(high) == HedgedVerifier(calibrated, hedge_after_s=1).calibrations(high) == (made,)
-    assert HedgedVerifier(calibrated, plain, hedge_after_s=1).calibrations(high) == (made, None)
+    assert CachedVerifier(calibrated).calibrations(high) == (made,)
     assert QuorumVerifier([RulesVerifier(), calibrated, plain]).calibrations(high) == (made, None)
     tiers = TieredVerifier(l2=plain, l3=calibrated)
     assert tiers.calibrations(high) == tiers.calibrations(Criticality.MEDIUM) == (None, made)  # L2 may give a second opinion

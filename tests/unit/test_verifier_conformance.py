@@ -12,7 +12,6 @@ from agentraft_ray.verifier import (
     CallableVerifier,
     CompletenessVerifier,
     GroundingVerifier,
-    HedgedVerifier,
     LLMVerifier,
     MockVerifier,
     QuorumVerifier,
@@ -48,11 +47,6 @@ class TestPlainRules(VerifierConformance):
 class TestCached(VerifierConformance):
     def verifier(self):
         return CachedVerifier(LLMVerifier(complete_fn=judge))
-
-
-class TestHedged(VerifierConformance):
-    def verifier(self):
-        return HedgedVerifier(LLMVerifier(complete_fn=judge), RulesVerifier(), hedge_after_s=60)
 
 
 class TestOfAStep(VerifierConformance):

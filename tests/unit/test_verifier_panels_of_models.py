@@ -1,4 +1,4 @@
-"""Panels, tiers, hedges and memories of model verifiers: no call too many, none unpaid, no pass that nobody gave."""
+"""Panels, tiers and memories of model verifiers: no call too many, none unpaid, no pass that nobody gave."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from agentraft_ray.taxonomy import Allowance, Cost, FaultKind, VerdictKind, Veri
 from agentraft_ray.verifier import (
     CachedVerifier,
     CallableVerifier,
-    HedgedVerifier,
     QuorumVerifier,
     RulesVerifier,
     Spending,
@@ -33,7 +32,6 @@ def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> 
     every = {name for name in vars(Verifier) if not name.startswith("_")}
     own = {"pass_threshold", "at_threshold", "uncalibrated"}  # of one model; a panel has none
     assert every - set(vars(CachedVerifier)) == set()
-    assert every - set(vars(HedgedVerifier)) == own
     assert every - set(vars(TieredVerifier)) == own
     assert every - set(vars(QuorumVerifier)) == {*own, "verify_now", "second_opinion"}
 
@@ -122,96 +120,6 @@ async def test_tiers_of_two_providers_escalate_and_pay_for_both() -> None:
     assert handed_on.passed
     closed = await TieredVerifier(l3=judge(Model(DOWN)), on_fault="l1").verify(request(criticality=Criticality.HIGH))
     assert closed.kind is VerdictKind.FAULT
-
-
-# --- hedges ------------------------------------------------------------------------------------------------------------------
-
-
-async def test_an_answer_in_time_is_asked_for_once() -> None:
-    first, other = Model(), Model()
-    verdict = await HedgedVerifier(judge(first), judge(other), hedge_after_s=30).verify(request())
-    assert (verdict.passed, first.asked, other.asked, verdict.cost.usd) == (True, 1, 0, pytest.approx(0.11))
-
-
-async def test_a_slow_answer_is_asked_for_twice_the_loser_is_cancelled_and_both_are_paid_for() -> None:
-    slow, quick = Model(gate=asyncio.Event()), Model(says("GOAL_DRIFT"))
-    verdict = await HedgedVerifier(judge(slow), judge(quick, name="dear"), hedge_after_s=0.01).verify(request())
-    assert (verdict.error_type, slow.cancelled) == (ErrorType.GOAL_DRIFT, 1)
-    assert verdict.verifier == "hedged:llm-custom:m+llm-custom:dear:llm-custom:dear"
-    assert (verdict.cost.usd, verdict.cost.usd_at_least) == (None, pytest.approx(1.1))
-
-
-async def test_the_first_one_may_still_win_and_then_the_second_is_cancelled() -> None:
-    first, other = Model(gate=asyncio.Event()), Model(gate=asyncio.Event())
-    hedged = HedgedVerifier(judge(first), judge(other), hedge_after_s=0.01)
-    asked = asyncio.create_task(hedged.verify(request()))
-    await until(lambda: other.asked)
-    assert first.gate is not None
-    first.gate.set()
-    verdict = await asked
-    assert (verdict.passed, other.cancelled, verdict.cost.usd) == (True, 1, None)
-
-
-@pytest.mark.parametrize(("answer", "kind"), [(says(), VerdictKind.PASS), (DOWN, VerdictKind.FAULT)])
-async def test_a_hedge_waits_for_the_other_where_one_fails_and_both_failing_is_no_pass(answer: Any, kind: VerdictKind) -> None:
-    slow, failing = Model(answer, gate=asyncio.Event()), Model(DOWN)
-    asked = asyncio.create_task(HedgedVerifier(judge(slow), judge(failing), hedge_after_s=0.01).verify(request()))
-    await until(lambda: failing.asked)
-    assert slow.gate is not None
-    slow.gate.set()
-    verdict = await asked
-    assert (verdict.kind, slow.cancelled) == (kind, 0)
-
-
-async def test_a_failure_before_the_hedge_is_not_asked_again() -> None:
-    other = Model()
-    verdict = await HedgedVerifier(judge(Model(DOWN)), judge(other), hedge_after_s=30).verify(request())
-    assert (verdict.kind, other.asked) == (VerdictKind.FAULT, 0)
-
-
-async def test_cancelling_a_hedge_cancels_both_requests() -> None:
-    first, other = Model(gate=asyncio.Event()), Model(gate=asyncio.Event())
-    spending = Spending()
-    asked = asyncio.create_task(HedgedVerifier(judge(first), judge(other), hedge_after_s=0.01).verify(request(spending=spending)))
-    await until(lambda: other.asked)
-    asked.cancel()
-    with pytest.raises(asyncio.CancelledError):
-        await asked
-    assert (first.cancelled, other.cancelled) == (1, 1)
-    assert spending.so_far().tokens > 800
-
-
-def test_a_hedge_of_one_verifier_is_that_verifier() -> None:
-    one, other = judge(Model()), judge(Model(), name="dear")
-    assert HedgedVerifier(one, hedge_after_s=1).identity == one.identity
-    assert one.identity in HedgedVerifier(one, other, hedge_after_s=1).identity
-    assert other.identity in HedgedVerifier(one, other, hedge_after_s=1).identity
-    with pytest.raises(InvalidConfig):
-        HedgedVerifier(one, hedge_after_s=0)
-
-
-async def test_what_a_hedge_has_rejected_is_not_asked_of_it_again() -> None:
-    def hedged(first: Verifier) -> HedgedVerifier:
-        return HedgedVerifier(first, judge(Model(), name="dear"), hedge_after_s=30)
-
-    def drifting() -> Verifier:
-        return judge(Model(says("GOAL_DRIFT"), says()))
-
-    for verifier in (TieredVerifier(l3=hedged(drifting())), hedged(TieredVerifier(l3=drifting()))):
-        verdict = await verifier.verify(request())
-        assert verdict.error_type is ErrorType.GOAL_DRIFT
-        assert await verifier.second_opinion(request(), verdict.verifier) is None
-
-
-async def test_all_that_a_hedge_says_is_under_its_name() -> None:
-    hedged = HedgedVerifier(TieredVerifier(l3=judge(Model())), judge(Model()), hedge_after_s=30)
-    at_once = hedged.verify_now(request(""))
-    assert at_once is not None
-    second = await hedged.second_opinion(request(), at_once.verifier)
-    assert second is not None
-    assert (at_once.verifier, second.verifier) == (f"{hedged.name}:rules-l1", f"{hedged.name}:llm-custom:m")
-    alone = HedgedVerifier(judge(Model()), hedge_after_s=30)
-    assert (await alone.verify(request())).verifier == alone.name == "llm-custom:m"
 
 
 # --- memories ----------------------------------------------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.taxonomy import Allowance, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.testing.verifier_conformance import VerifierConformance
-from agentraft_ray.verifier import AllOf, CachedVerifier, HedgedVerifier, QuorumVerifier, RulesVerifier, VLLMVerifier, detect
+from agentraft_ray.verifier import AllOf, CachedVerifier, QuorumVerifier, RulesVerifier, VLLMVerifier, detect
 from agentraft_ray.verifier.base import Spending
 from agentraft_ray.verifier.calibration import Calibration, LabelledCase
 from agentraft_ray.verifier.prompt import LABELS, RENDERING_VERSION, classifier_texts
@@ -174,7 +174,6 @@ def test_composite_verifiers_name_the_engines_of_their_members(judge: VLLMVerifi
         AllOf(RulesVerifier(), judge),
         QuorumVerifier([judge, judge.at_threshold(0.7)], rule="k_of_n"),
         CachedVerifier(judge),
-        HedgedVerifier(RulesVerifier(), judge, hedge_after_s=1.0),
     ):
         assert composite.engines() == (engine,)
     assert RulesVerifier().engines() == ()
