@@ -45,7 +45,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
             if known is not None:
                 reply = known
                 continue
-        _record(run, attempt.step, attempt.lineage, attempt.number, made, cost)
+        _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, made), cost)
         attempt.cost, attempt.booked, cost = attempt.cost + cost, attempt.booked + cost, FREE
         if made.kind == "effect" and made.stage == "began":
             run.running_effects[made.id] = RunningEffect(event.call.number, attempt.step, attempt.lineage, attempt.number)
@@ -73,6 +73,14 @@ def _already_begun(run: Run, attempt: Attempt, made: InnerCall, reply: CallAckno
     if effect is None or (effect.position == made.restarts and not is_running):
         return None
     return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
+
+
+def _confirmed_once(run: Run, made: InnerCall) -> InnerCall:
+    """Let a human's confirmation end an effect only if no other request has ended or restarted that effect since the question."""
+    if made.stage != "ended" or made.restarts < 0:
+        return made
+    effect = run.state.effects.get(made.id)
+    return made if effect is not None and effect.position == made.restarts else replace(made, stage="reused")
 
 
 def called_late(run: Run, event: StepCalled) -> None:

@@ -129,7 +129,8 @@ class StepRaised(_Event, frozen=True):
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A journal event that a running step reports. The fields are those of `CallRecorded`, with the encoded output in `data`.
 
-    An effect that has begun before may begin again only if `restarts` is the log position of its latest record.
+    An effect that has begun before may begin again, or be confirmed by a human, only if `restarts` is the log position of its latest
+    record.
     """
 
     id: bytes

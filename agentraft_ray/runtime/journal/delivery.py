@@ -46,6 +46,7 @@ class DeliveryOrder:
         self._overtaken: set[bytes] = set()  # skipped entries
         self._overtaking = 0
         self._holds = 0
+        self._has_started = False
         self._idle_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -109,6 +110,10 @@ class DeliveryOrder:
         self._stop_timer()
 
     def _advance(self) -> None:
+        if not self._has_started:  # the step's parallel branches make their first calls before any of them receives an outcome
+            self._has_started = True
+            self._holds += 1
+            self._release(_SETTLE_ITERATIONS)
         while not self._holds:
             turn = self._next()
             if turn is None:

@@ -199,7 +199,7 @@ class EffectCall(_RunOnce):
         if await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question)) == "no":
             return None
         outcome = Outcome(encode_output(effect.lost_result))
-        await self.deliver(self.event("ended", outcome))
+        await self.deliver(self.event("ended", outcome, restarts=reply.position))
         return outcome
 
     async def _begin_and_run(self, restarts: int) -> Outcome | CallAcknowledged:

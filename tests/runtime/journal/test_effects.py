@@ -167,3 +167,13 @@ async def test_equal_effect_waits_for_a_question_inside_the_first() -> None:
         return list(await asyncio.gather(*(ctx.once("pay", pay, keyed=True) for _ in range(2))))
 
     assert (await run_with_answers(coordinator_for(step), "savings")).output == ["savings"] * 2
+
+
+async def test_parallel_requests_share_one_confirmation() -> None:
+    service = Service(pay=[ConnectionResetError()])
+
+    async def step(ctx: StepContext) -> list[str]:
+        return [f"receipt {one}" for one in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))]
+
+    assert (await run_with_answers(coordinator_for(step), "yes")).output == ["receipt None"] * 2
+    assert service.calls == ["pay"]

@@ -169,3 +169,17 @@ async def test_async_callable_object_needs_no_thread() -> None:
     assert is_async(functools.partial(service, "a"))
     assert (await run_with_answers(coordinator_for(step))).success
     assert service.calls == list("abcdefgh")
+
+
+async def test_parallel_branches_start_before_the_first_replayed_outcome() -> None:
+    service = Service()
+
+    async def step(ctx: StepContext) -> list[object]:
+        async def branch(length: int) -> list[str]:
+            return [await ctx.call(service, "same", name="service") for _ in range(length)]
+
+        results = await asyncio.gather(branch(2), branch(1))
+        return [*results, await ctx.ask("Continue?")]
+
+    result = await run_with_answers(coordinator_for(step, limits=PATIENT), "yes")
+    assert result.output == [["same 1", "same 3"], ["same 2"], "yes"]
