@@ -227,7 +227,8 @@ class History:
     def _protected(self) -> Callable[[_Entry], bool]:
         """Return a test for the entries up to the end of the turn of the last effect."""
         done = [key for key, one in self._entries.items() if one.request.runs_once and not one.has_failed and not self.waived]
-        last = max((self._entries[self._outermost(key)].tick for key in done), default=-1)
+        ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
+        last = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
         return lambda entry: entry.tick <= last or any(_share_a_turn(entry.request.key, key) for key in done)
 
     def _follows_all_effects(self, entry: _Entry) -> bool:

@@ -123,5 +123,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 task.cancel()
             self.call_soon(self.stop)
             self.run_forever()
+        for task in list(self._tasks):  # a pool replaces its cancelled tasks
+            task.get_coro().close()
         self._clock.now = now
         self.close()
