@@ -1,44 +1,23 @@
-"""What every adapter of an agent framework needs: the agent's prompt, where its calls go, what they cost, which release it is for."""
+"""Turns the function that runs an agent into a step function, and gives the agent's tools access to that step."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
 import traceback
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from threading import Lock
 from typing import Any, Literal, NoReturn, overload
 
-from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.errors import CallFailed
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.runtime.journal.scopes import agent_step
-from agentraft_ray.verifier.prices import ModelUsage, load_catalogue, usd_of
-from agentraft_ray.verifier.prompt import compact
+from agentraft_ray.verifier.prices import load_catalogue
 
-__all__ = [
-    "AgentUnfinished",
-    "Prompt",
-    "book",
-    "correction",
-    "current_step",
-    "may_call",
-    "prompt_of",
-    "recorded",
-    "recorded_here",
-    "step_function",
-    "tool_recorded_here",
-    "within",
-]
-
-_QUESTION_CHARS = 1_900
-
-_booking = Lock()  # the callbacks of one step can come from several threads
+__all__ = ["AgentUnfinished", "correction", "current_step", "describe_rejection", "running_step", "step_function", "within"]
 
 
 class AgentUnfinished(Exception):
-    """An agent has reached its limit of turns. What it would say then is a guess."""
+    """An agent stopped without a complete answer, for example because its response was cut off."""
 
 
 @overload
@@ -60,7 +39,7 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
     """
     step = agent_step.get()
     if step is None:
-        raise LookupError("this call must come from an agent that runs as a step")
+        raise LookupError("current_step() must be called from an agent that runs as a step")
     if sync and _is_on_event_loop():
         raise RuntimeError("current_step(sync=True) cannot block a running event loop. Make the tool async, and await its calls.")
     return step
@@ -75,13 +54,13 @@ def _is_on_event_loop() -> bool:
 
 
 def running_step() -> StepContext | None:
-    """The same, or None: agents also work outside of a step."""
+    """Return the context of the step whose agent is running, or None outside a step."""
     return agent_step.get()
 
 
 @contextmanager
 def within(ctx: StepContext) -> Iterator[None]:
-    """While entered, calls of the framework belong to this step."""
+    """Make `ctx` the current step while the context manager is active."""
     token = agent_step.set(ctx)
     try:
         yield
@@ -100,89 +79,8 @@ def describe_rejection(hint: str) -> str:
     return f"An earlier answer was rejected. Do better this time: {hint}"
 
 
-async def may_call(ctx: StepContext, tool: str, arguments: Any) -> bool:
-    """Whether a person lets the agent use a tool. The run waits for the answer."""
-    asked = f"May the agent call {tool} with {compact(arguments)}"
-    return bool(await ctx.ask(f"{asked[:_QUESTION_CHARS]}?", options=("yes", "no")) == "yes")
-
-
-class _Passing(BaseException):
-    """Carries an exception through `ctx.call` that is no failure of the call."""
-
-    def __init__(self, error: BaseException) -> None:
-        super().__init__()
-        self.error = error
-
-
-async def recorded(name: str, known_by: Any, work: Callable[[], Awaitable[Any]], control: tuple[type[BaseException], ...] = ()) -> Any:
-    """What `work` returns, through `ctx.call` where a step runs. What it raises comes out as it was.
-
-    `known_by` = all that the result depends on, as data. Exceptions of the kinds in `control` are how a framework leaves a call in order
-    to come back to it: nothing is recorded then.
-    """
-    ctx = agent_step.get()
-    if ctx is None:
-        return await work()
-
-    async def call(_: Any) -> Any:
-        try:
-            return await work()
-        except control as error:
-            raise _Passing(error) from None
-
-    try:
-        return await ctx.call(call, known_by, name=name)
-    except _Passing as passing:
-        raise passing.error from None
-    except CallFailed as failed:
-        if failed.__cause__ is None:
-            raise
-        raise failed.__cause__ from None
-
-
-def recorded_here(name: str, known_by: Any, work: Callable[[], Any]) -> Any:
-    """`recorded` for frameworks that block their thread."""
-    ctx = agent_step.get()
-    if ctx is None:
-        return work()
-    try:
-        return ctx.call(lambda _: work(), known_by, name=name)
-    except CallFailed as failed:
-        if failed.__cause__ is None:
-            raise
-        raise failed.__cause__ from None
-
-
-class ToolFailed(Exception):
-    """What a tool has raised. An agent tells its model, and after a crash it says the same."""
-
-
-def tool_recorded_here(name: str, arguments: Any, use: Callable[[], Any]) -> Any:
-    """What a tool returns, for frameworks that block their thread and continue after an error. Raises ToolFailed."""
-
-    def work() -> list[Any]:
-        try:
-            return [use(), None]
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's tool
-            return [None, f"{type(error).__name__}: {error}"]
-
-    result, failure = recorded_here(name, arguments, work)
-    if failure is not None:
-        raise ToolFailed(failure)
-    return result
-
-
-def book(provider: str, model: str, tokens_in: int, tokens_out: int, tokens_cached: int = 0, base_url: str | None = None) -> None:
-    """Book what a call of a model has used on the step that runs. `tokens_cached` are among `tokens_in`."""
-    ctx = agent_step.get()
-    if ctx is not None:
-        usd = usd_of(ModelUsage(provider, model, tokens_in, tokens_out, tokens_cached, base_url=base_url), ctx.prices)
-        with _booking:
-            ctx.spend(tokens=tokens_in + tokens_out, usd=usd)
-
-
-class _StaysHere:
-    """Runs an agent, and refuses to be pickled: an agent holds clients, locks and functions that arrive broken in another process."""
+class _Unpicklable:
+    """Holds an agent's function and rejects pickling, because its clients and locks would not work in another process."""
 
     def __init__(self, run: StepFunction, what: str) -> None:
         self.run = run
@@ -193,9 +91,15 @@ class _StaysHere:
 
 
 def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunction:
-    """The function of a step that runs an agent, which is `what`. `run` is sync or async; `returns` = the type of its output."""
+    """Return a step function that runs an agent.
+
+    Args:
+        run: The sync or async function that takes the step context and runs the agent.
+        what: A description of the agent for error messages.
+        returns: The type of the step's output.
+    """
     module, line = _caller()
-    here = _StaysHere(run, what)
+    here = _Unpicklable(run, what)
 
     async def agent(ctx: StepContext) -> Any:
         await load_catalogue()  # the first charge would otherwise block the event loop
