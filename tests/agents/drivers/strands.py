@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 from strands import Agent, ToolContext, tool
@@ -29,35 +28,26 @@ def make_tool(kit: Kit, name: str) -> Any:
     return use
 
 
-def make_agent(kit: Kit, kind: type[Agent] = Agent, depth: int = 0) -> Agent:
+def make_agent(kit: Kit, depth: int = 0) -> Agent:
     def instruct(event: BeforeModelCallEvent) -> None:
         event.agent.system_prompt = kit.instructions(depth, State(event.agent.state.get("notes") or []))
 
     tools = [make_tool(kit, name) for name in kit.tools(depth)]
-    tools += [make_agent(kit, kind, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
+    tools += [make_agent(kit, depth + 1).as_tool(name=name) for name in kit.delegates(depth)]
     approvals = HumanInTheLoop(allowed_tools=[one.tool_name for one in tools if not kit.needs_approval(one.tool_name)])
     model = OpenAIModel(client=kit.client, model_id="any")
-    agent = kind(model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None)
+    agent = Agent(model, name=f"agent{depth}", tools=tools, interventions=[approvals], callback_handler=None)
     agent.hooks.add_callback(BeforeModelCallEvent, instruct)
     return agent
 
 
 async def run_bare(kit: Kit) -> str:
-    class ReviewedAgent(Agent):
-        """Resumes its own interrupts, as in a step. If they reached the parent, Strands would list this agent's result last in its turn."""
-
-        async def stream_async(self, prompt: Any = None, **options: Any) -> AsyncIterator[Any]:
-            while True:
-                stream = super().stream_async(prompt, **options)
-                *events, last = [event async for event in stream]
-                if last["result"].stop_reason != "interrupt":
-                    break
-                answers = {one.id: await kit.approve("a tool", one.reason) for one in last["result"].interrupts}
-                prompt = [{"interruptResponse": {"interruptId": key, "response": one}} for key, one in answers.items()]
-            for event in (*events, last):
-                yield event
-
-    return str(await make_agent(kit, ReviewedAgent).invoke_async(kit.prompt)).removesuffix("\n")
+    agent = make_agent(kit)
+    result = await agent.invoke_async(kit.prompt)
+    while result.stop_reason == "interrupt":
+        answers = {one.id: await kit.approve("a tool", one.reason) for one in result.interrupts}
+        result = await agent.invoke_async([{"interruptResponse": {"interruptId": key, "response": one}} for key, one in answers.items()])
+    return str(result).removesuffix("\n")
 
 
 def step(kit: Kit) -> StepFunction:
