@@ -15,6 +15,7 @@ from typing import Any, Literal, Union
 
 from langchain_core.exceptions import ContextOverflowError
 from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
+from langchain_core.messages.base import TextAccessor
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphRecursionError
@@ -28,6 +29,7 @@ from agentraft_ray.agents.adapter import describe_rejection, step_function
 from agentraft_ray.agents.agent_run import AgentRun, describe_effects
 from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
 from agentraft_ray.agents.langgraph_hooks import install_hooks
+from agentraft_ray.agents.langgraph_interrupts import Refusal
 from agentraft_ray.agents.langgraph_run import Frame, GraphRun, setting
 from agentraft_ray.agents.langgraph_values import with_stable_ids
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
@@ -186,7 +188,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
         return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
     found = classes_within(graph.builder.output_schema, {})[0]
     classes = [kind for kind in found if not is_typed_dict(kind) and kind is not graph.builder.output_schema]
-    return Union[(Any, *classes)]
+    return Union[(Any, BaseMessage, TextAccessor, Refusal, *classes)]
 
 
 def _has_context_class(graph: _Graph) -> bool:

@@ -3,8 +3,8 @@
 A node is identified by its graph, its superstep and its task path. A superstep is a turn: after a rejection, the graph continues after the
 superstep that contains its last effect.
 
-Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router; ``config["configurable"]["__pregel_call"]``; and
-the `_wrap_tool_call` and `_awrap_tool_call` attributes of `ToolNode`.
+Private API: `PregelNode.copy`, `.bound` and `.writers`; the `BranchSpec` behind a router; `RunnableCallable.func` and `.afunc`;
+``config["configurable"]["__pregel_call"]``; and the `_wrap_tool_call` and `_awrap_tool_call` attributes of `ToolNode`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary
 
 from langchain_core.messages import AIMessage, BaseMessage
 from langchain_core.runnables import Runnable, RunnableConfig
-from langchain_core.runnables.config import ensure_config
+from langchain_core.runnables.config import ensure_config, run_in_executor
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.constants import START
 from langgraph.errors import ParentCommand
@@ -30,7 +30,7 @@ from langgraph.pregel import Pregel
 
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.langgraph_interrupts import ask, with_interrupts
-from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, resolved, setting
+from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
 from agentraft_ray.agents.langgraph_values import Containers, fingerprint, with_ids, with_stable_ids
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.runtime.journal.bridges import run_blocking
@@ -174,7 +174,8 @@ class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
     def __init__(self, node: str, inner: Runnable[Any, Any]) -> None:
         self.name = node
         self._node = node
-        self._inner = inner
+        self._inner = _reporting_start(inner) if _runs_in_thread(inner) else inner
+        self._may_queue = _runs_in_thread(inner) or isinstance(inner, ToolNode)
 
     def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> Any:  # noqa: A002 - LangChain's name
         return run_blocking(self._start(functools.partial(self._inner.invoke, **kwargs), input, config or ensure_config()))
@@ -203,6 +204,7 @@ class _Task(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 class _Router(_Task):
     async def _execute(self, invocation: _Invocation, invoke: Original, state: Any, config: RunnableConfig) -> Any:
         scope = invocation.turn(config["metadata"]["langgraph_step"]).child(b"router", *self._identity(config))
+        scope.is_queued = self._may_queue
         frame = invocation.frame(may_receive_hints=False)
         return await _record(invocation, frame, scope, f"router of {self._node}", config, functools.partial(invoke, state))
 
@@ -226,6 +228,7 @@ class _Node(_Task):
                 output = await resolved(invoke(state, config))
             _check_unchanged(frame, node, containers, output)
         else:
+            scope.is_queued = self._may_queue
             is_sent = metadata["langgraph_path"][0] == "__pregel_push"  # the argument of a `Send` is not the state
             output = await _record(invocation, frame, scope, node, config, functools.partial(invoke, state), None if is_sent else state)
         if invocation.has_breakpoint("after", node):
@@ -288,6 +291,22 @@ def _tool_calls(state: Any) -> list[Any]:
             return list(state)
     messages = state if isinstance(state, list) else state.get("messages") if isinstance(state, dict) else getattr(state, "messages", None)
     return next((list(message.tool_calls) for message in reversed(messages or ()) if isinstance(message, AIMessage)), [])
+
+
+def _runs_in_thread(node: Any) -> bool:
+    return getattr(getattr(node, "afunc", None), "func", None) is run_in_executor
+
+
+def _reporting_start(node: Any) -> Any:
+    """Return a copy of a sync node that reports when it has received a thread."""
+
+    def started(*args: Any, **kwargs: Any) -> Any:
+        note_started()
+        return node.func(*args, **kwargs)
+
+    reporting = copy.copy(node)
+    reporting.func, reporting.afunc = started, functools.partial(run_in_executor, None, started)
+    return reporting
 
 
 def _only_calls_tools(node: Any) -> bool:

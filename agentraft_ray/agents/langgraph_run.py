@@ -23,9 +23,9 @@ from agentraft_ray.runtime.journal.bridges import run_blocking
 from agentraft_ray.runtime.journal.call import CallSpec
 from agentraft_ray.runtime.journal.effects import EffectSpec
 from agentraft_ray.runtime.journal.failures import explicit_causes
-from agentraft_ray.runtime.journal.scopes import Scope
+from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 
-__all__ = ["Frame", "GraphRun", "Original", "call_key", "current_frame", "has_event_loop", "resolved", "setting"]
+__all__ = ["Frame", "GraphRun", "Original", "call_key", "current_frame", "has_event_loop", "note_started", "resolved", "setting"]
 
 T = TypeVar("T")
 
@@ -124,6 +124,13 @@ def current_frame() -> Frame | None:
     """Return the frame of the calling code, or None if that code is not part of a graph that runs as a step."""
     frame = _frame.get()
     return frame if frame is not None and frame.run.agent.ctx is running_step() else None
+
+
+def note_started() -> None:
+    """Note that the enclosing calls are no longer waiting for a thread."""
+    scope = current_scope.get()
+    for outer in scope.lineage() if scope is not None else ():
+        outer.is_queued = False
 
 
 def call_key(tool: str, arguments: Any) -> str:

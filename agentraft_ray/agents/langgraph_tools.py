@@ -19,7 +19,7 @@ from langgraph.types import Command
 
 from agentraft_ray.agents.agent_run import LOST_RESULT, label
 from agentraft_ray.agents.langgraph_interrupts import invalid_answers_escaping, with_interrupts
-from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, resolved, setting
+from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
 from agentraft_ray.agents.langgraph_values import fingerprint, has_generated_id, stable_id
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.runtime.journal.call import CallSpec
@@ -56,6 +56,7 @@ async def dispatch_tool_call(
 
 async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: Any, options: Mapping[str, Any], *, is_async: bool) -> Any:
     """Return the result of `BaseTool.run` or `BaseTool.arun`, from the journal or from `invoke`."""
+    note_started()
     run, call_id = frame.run, options.get("tool_call_id")
     arguments = tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
     is_effect = frame.is_approved or tool.name in run.effects or call_key(tool.name, arguments) in frame.approved

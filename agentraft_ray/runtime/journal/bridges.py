@@ -99,6 +99,8 @@ class HostLoop:
 class Bridge:
     """Serves a caller on the host's event loop. Subclasses serve other callers."""
 
+    blocks_thread = False
+
     def __init__(self, host: HostLoop) -> None:
         self._host = host
 
@@ -139,6 +141,8 @@ class _OtherLoopBridge(Bridge):
 
 class _ThreadBridge(_OtherLoopBridge):
     """Blocks the calling thread, so its coroutines never suspend."""
+
+    blocks_thread = True
 
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         return _result(self._host.submit(work), None)

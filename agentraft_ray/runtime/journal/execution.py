@@ -142,6 +142,7 @@ class Execution:
     @contextmanager
     def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
         """Keep the step from being suspended while a call is in progress."""
+        scope.holds_thread = bridge.blocks_thread
         self._open[scope] = self._open.get(scope, 0) + 1
         try:
             yield
@@ -471,7 +472,8 @@ class Execution:
             self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
 
     def _suspend_if_idle(self) -> None:
-        if not self._paused or not self._innermost_calls() <= self._paused.keys():
+        may_starve = any(call.holds_thread for call in self._paused)  # a queued call may never receive a thread
+        if not self._paused or not all(call in self._paused or (may_starve and call.is_queued) for call in self._innermost_calls()):
             return
         if self._writer is not None:
             self._consider_suspending()

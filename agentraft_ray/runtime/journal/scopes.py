@@ -28,9 +28,22 @@ class Scope:
         is_effect: Whether this is an effect in flight.
         is_pinned: Whether this node was open while an effect ran.
         is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
+        is_queued: Whether this call is waiting for a thread.
+        holds_thread: Whether this call blocks a thread while it waits.
     """
 
-    __slots__ = ("_counts", "_open_calls", "is_effect", "is_pinned", "is_sequential", "is_turn", "parent", "path")
+    __slots__ = (
+        "_counts",
+        "_open_calls",
+        "holds_thread",
+        "is_effect",
+        "is_pinned",
+        "is_queued",
+        "is_sequential",
+        "is_turn",
+        "parent",
+        "path",
+    )
 
     def __init__(self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False) -> None:
         self.path = path
@@ -40,6 +53,8 @@ class Scope:
         self.is_pinned = False
         self.is_sequential = True
         self._open_calls = 0
+        self.is_queued = False
+        self.holds_thread = False
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:

@@ -1,0 +1,758 @@
+"""The LangGraph adapter, with the real OpenAI client against a local server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import json
+import logging
+import operator
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Annotated, Any, TypedDict
+
+import numpy as np
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import (
+    HumanInTheLoopMiddleware,
+    ModelCallLimitMiddleware,
+    ModelFallbackMiddleware,
+    ModelRetryMiddleware,
+    PIIMiddleware,
+    wrap_tool_call,
+)
+from langchain.agents.structured_output import ToolStrategy
+from langchain.tools import ToolRuntime
+from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langchain_core.tools import ToolException, tool
+from langchain_openai import ChatOpenAI
+from langgraph.cache.memory import InMemoryCache
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.errors import GraphInterrupt, NodeError
+from langgraph.func import entrypoint, task
+from langgraph.graph import END, START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.runtime import Runtime
+from langgraph.store.memory import InMemoryStore
+from langgraph.types import CachePolicy, Command, Interrupt, RetryPolicy, Send, interrupt
+from openai import AsyncOpenAI, OpenAI
+from pydantic import BaseModel, field_validator
+
+from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, Task, VerificationResult, wrap
+from agentraft_ray.agents import current_step, langgraph
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.testing.crashes import CrashingHost
+from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+from agentraft_ray.testing.replay import check_replay
+from agentraft_ray.verifier import CallableVerifier
+from tests.certificates import one_authority  # noqa: F401 - a fixture
+
+DONE = Reply(text="Done.")
+BUSY = Reply(status=429, message="Rate limit reached.")
+TOKENS = 150  # of each reply
+CARD = "4111 1111 1111 1111"
+
+actions: list[Any] = []
+
+
+def calls(name: str, *arguments: dict[str, Any]) -> Reply:
+    return Reply(tools=tuple((name, one) for one in arguments))
+
+
+class Provider:
+    """Answers each model name from its script, by the number of responses in the request. `faults` replaces the nth reply."""
+
+    def __init__(self) -> None:
+        self.server = ModelServer(self._reply)
+        self.scripts: dict[str, list[Reply]] = {}
+        self.faults: dict[int, Reply] = {}
+        self.clients: list[Any] = []
+
+    def model(self, name: str, *script: Reply, **options: Any) -> ChatOpenAI:
+        self.scripts[name] = list(script or [DONE])
+        url = self.server.base_url("openai")
+        self.clients = self.clients or [kind(base_url=url, api_key="key", max_retries=0) for kind in (OpenAI, AsyncOpenAI)]
+        sync, other = self.clients
+        clients = {"root_client": sync, "client": sync.chat.completions, "root_async_client": other, "async_client": other.chat.completions}
+        return ChatOpenAI(model=name, api_key="key", **clients, **options)
+
+    @property
+    def requests(self) -> list[list[Any]]:
+        return [[message["content"] for message in asked.body["messages"]] for asked in self.server.asked]
+
+    def _reply(self, asked: Asked) -> Reply:
+        script, turn = self.scripts[asked.body["model"]], sum(message["role"] == "assistant" for message in asked.body["messages"])
+        return self.faults.pop(len(self.server.asked), None) or script[min(turn, len(script) - 1)]
+
+
+@pytest.fixture
+async def provider() -> AsyncIterator[Provider]:
+    provider = Provider()
+    async with provider.server:
+        yield provider
+        if provider.clients:
+            provider.clients[0].close()
+            await provider.clients[1].close()
+
+
+@pytest.fixture(autouse=True)
+def _exact(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    actions.clear()
+    yield
+    warnings = [record.getMessage() for record in caplog.get_records("call") if record.levelno >= logging.WARNING]
+    assert not [text for text in warnings if "not exact" in text or "get plain data" in text]
+
+
+@tool
+async def look_up(key: str) -> str:
+    """Look up a key."""
+    actions.append(key)
+    return key.upper()
+
+
+@tool
+def refund(amount: int) -> str:
+    """Refund an amount."""
+    actions.append(amount)
+    return f"receipt {amount}"
+
+
+def reviewed(**options: Any) -> HumanInTheLoopMiddleware[Any, Any, Any]:
+    return HumanInTheLoopMiddleware(interrupt_on={"refund": True}, **options)
+
+
+class State(TypedDict, total=False):
+    value: Any
+    log: Annotated[list[Any], operator.add]
+
+
+def chain(*nodes: Any, state: Any = State, context: Any = None, **options: Any) -> Any:
+    named = [(f"node{index}", node) for index, node in enumerate(nodes)]
+    return StateGraph(state, context).add_sequence(named).add_edge(START, "node0").compile(**options)
+
+
+def step_of(graph: Any, **options: Any) -> Any:
+    return langgraph(graph, "", lambda ctx: {"log": []}, **options)
+
+
+def coordinator_of(step: Any, check: Callable[[Any], VerificationResult] | None = None) -> Any:
+    verifier = CallableVerifier(check or (lambda _: VerificationResult.ok()))
+    options = {"prices": {"main": Price(input=1, output=2)}, "limits": Limits(inbox_poll_s=0.01)}
+    return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, **options)
+
+
+async def run(step: Any, *answers: str, check: Any = None, task: Task | None = None, asked: list[str] | None = None) -> RunResult:
+    remaining = list(answers)
+
+    def answer(question: str) -> str:
+        (asked if asked is not None else []).append(question)
+        return remaining.pop(0)
+
+    result = await asyncio.wait_for(CrashingHost(coordinator_of(step, check)).run(task or Task("Work."), answer), 120)
+    assert not remaining, result.error
+    return result
+
+
+async def check_exact(step: Any, answer: str = "yes") -> RunResult:
+    """Check that a crash after any call changes neither the output nor the actions."""
+    return (await check_replay(coordinator_of(step), Task("Work."), answer=lambda _: answer, side_effects=actions)).result
+
+
+def rejecting(times: int) -> Callable[[Any], VerificationResult]:
+    count = itertools.count(1)
+    return lambda _: (
+        VerificationResult.ok() if (n := next(count)) > times else VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=f"hint {n}")
+    )
+
+
+def assert_final(result: RunResult, text: str) -> None:
+    assert text in str(result.error)
+    assert result.failed_step is not None
+    assert result.failed_step.attempts == 1
+
+
+# --- agents --------------------------------------------------------------------------------------------------------------------
+
+
+async def test_agent_matches_bare_run(provider: Provider) -> None:
+    script = calls("look_up", {"key": "a"}, {"key": "b"}), calls("refund", {"amount": 5}), DONE
+    agent = create_agent(provider.model("main", *script), [look_up, refund], system_prompt="Help.")
+    await agent.ainvoke({"messages": [("user", "Work.")]})
+    bare = provider.requests
+    result = await check_exact(langgraph(agent, effects=["refund"]))
+    assert provider.requests[3:6] == bare
+    assert (result.output, result.cost.tokens) == ("Done.", 3 * TOKENS)
+    assert result.cost.usd == pytest.approx(3 * 180e-6)
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+async def test_approvals_cover_one_call_each(provider: Provider, mode: str) -> None:
+    model = provider.model("main", calls("refund", {"amount": 1}, {"amount": 2}), DONE)
+    step = langgraph(create_agent(model, [refund], middleware=[reviewed(interrupt_mode=mode)], checkpointer=InMemorySaver()))
+    result = await CrashingHost(coordinator_of(step)).run(Task("Work."), lambda text: "yes" if '"amount": 2' in text else "no")
+    assert (result.output, actions, len(provider.requests)) == ("Done.", [2], 2)
+    assert sorted(text[:9] for text in provider.requests[1][2:]) == ["User reje", "receipt 2"]
+
+
+async def test_rejection_continues_after_approved_call(provider: Provider) -> None:
+    model = provider.model("main", calls("refund", {"amount": 1}), calls("look_up", {"key": "a"}), DONE)
+    result = await run(langgraph(create_agent(model, [refund, look_up], middleware=[reviewed()])), "yes", check=rejecting(1))
+    assert (result.output, actions) == ("Done.", [1, "a", "a"])
+    hint = provider.requests[3][-1]
+    assert "hint 1" in hint
+    assert provider.requests[3:] == [["Work.", None, "receipt 1", hint], ["Work.", None, "receipt 1", hint, None, "A"]]
+
+
+@pytest.mark.parametrize(("repeatable", "expected"), [((), [1]), (["refund"], [1, 1])])
+async def test_repeated_effect(provider: Provider, repeatable: Any, expected: list[int]) -> None:
+    model = provider.model("main", calls("refund", {"amount": 1}), calls("refund", {"amount": 1}), DONE)
+    assert (await run(langgraph(create_agent(model, [refund]), effects=["refund"], repeatable=repeatable))).success
+    *_, call, receipt = provider.server.asked[-1].body["messages"]
+    assert (actions, receipt["content"], receipt["tool_call_id"]) == (expected, "receipt 1", call["tool_calls"][0]["id"])
+
+
+async def test_effect_that_reports_error_may_run_again(provider: Provider) -> None:
+    @tool
+    async def pay() -> str:
+        """Pay."""
+        actions.append("pay")
+        if len(actions) == 1:
+            raise ToolException("declined")
+        return "paid"
+
+    pay.handle_tool_error = True
+    await run(langgraph(create_agent(provider.model("main", calls("pay", {}), calls("pay", {}), DONE), [pay]), effects=["pay"]))
+    assert provider.requests[-1] == ["Work.", None, "declined", None, "paid"]
+
+
+async def test_reviewer_responds_for_tool(provider: Provider) -> None:
+    human = HumanInTheLoopMiddleware(interrupt_on={"look_up": {"allowed_decisions": ["respond"]}})
+    await run(langgraph(create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up], middleware=[human])), "Lyon")
+    assert (provider.requests[-1][-1], actions) == ("Lyon", [])
+
+
+async def test_agent_is_told_about_effects_after_fresh_retry(provider: Provider) -> None:
+    provider.faults[2] = Reply(status=400, code="context_length_exceeded", message="Too long.")
+    agent = create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund])
+    async with coordinator_of(langgraph(agent, effects=["refund"]))("memory") as coordinator:
+        await coordinator.run(Task("Work.", id="r"))
+        await coordinator.retry("r", fresh=True)
+        assert ((await coordinator.resume("r")).output, actions) == ("Done.", [1])
+    assert '- refund {"amount": 1}: "receipt 1"' in provider.requests[2][1]
+    assert provider.requests[3] == [*provider.requests[2], None, "receipt 1"]
+
+
+async def test_concurrent_runs_share_nothing(provider: Provider) -> None:
+    step = langgraph(create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund]), effects=["refund"])
+    async with coordinator_of(step)("memory") as coordinator:
+        results = await asyncio.gather(*(coordinator.run(Task(goal)) for goal in "abc"))
+    assert ([(result.output, result.cost.tokens) for result in results], actions) == ([("Done.", 2 * TOKENS)] * 3, [1] * 3)
+
+
+async def test_masked_message_stays_masked(provider: Provider) -> None:
+    middleware = [PIIMiddleware("credit_card"), reviewed()]
+    agent = create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund], middleware=middleware)
+
+    async def delegate(state: MessagesState) -> Any:
+        return await agent.ainvoke({"messages": [HumanMessage(CARD)]})
+
+    assert (await run(langgraph(agent), "yes", task=Task(CARD), check=rejecting(1))).success
+    assert (await run(langgraph(chain(delegate, state=MessagesState)), "yes")).success
+    assert len(provider.requests) == 5
+    assert CARD not in str(provider.requests)
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_sub_agent_in_tool(provider: Provider, is_sync: bool) -> None:
+    helper = create_agent(provider.model("helper", calls("refund", {"amount": 3}), Reply(text="Paid.")), [refund], middleware=[reviewed()])
+
+    def blocking(request: str) -> str:
+        """Delegate."""
+        return str(helper.invoke({"messages": [("user", request)]})["messages"][-1].text)
+
+    async def awaiting(request: str) -> str:
+        """Delegate."""
+        return str((await helper.ainvoke({"messages": [("user", request)]}))["messages"][-1].text)
+
+    model = provider.model("main", calls("delegate", {"request": "Refund."}), DONE)
+    provider.faults[3] = BUSY
+    result = await run(langgraph(create_agent(model, [tool("delegate")(blocking if is_sync else awaiting)])), "yes")
+    assert (actions, result.cost.tokens, len(provider.requests), provider.requests[-1][-1]) == ([3], 4 * TOKENS, 5, "Paid.")
+
+
+async def test_outage_is_hidden_from_middleware(provider: Provider) -> None:
+    provider.faults[1] = BUSY
+    result = await run(langgraph(create_agent(provider.model("main"), middleware=[ModelRetryMiddleware(max_retries=0)])))
+    assert (result.output, result.steps[0].attempts) == ("Done.", 1)
+
+
+async def test_outage_can_reach_fallback(provider: Provider) -> None:
+    fallback = ModelFallbackMiddleware(provider.model("other", Reply(text="Fallback.")))
+    assert (
+        await run(langgraph(create_agent(provider.model("main", BUSY), middleware=[fallback]), on_outage="raise"))
+    ).output == "Fallback."
+
+
+async def test_invalid_key_makes_run_wait(provider: Provider) -> None:
+    step = langgraph(create_agent(provider.model("main", Reply(status=401, message="Incorrect API key provided."))))
+    async with wrap(Pipeline([Step("agent", step)]), store="memory") as coordinator:
+        assert (await coordinator.run(Task("Work."))).is_parked
+
+
+@pytest.mark.parametrize("stop", ["length", "content_filter"])
+async def test_cut_off_response_is_charged_and_repeated(provider: Provider, stop: str) -> None:
+    provider.faults[2] = Reply(text="Do", stop=stop)
+    result = await run(langgraph(create_agent(provider.model("main", calls("look_up", {"key": "a"}), DONE), [look_up])))
+    assert (result.output, actions, result.cost.tokens) == ("Done.", ["a"], 3 * TOKENS)
+    assert provider.requests[1] == provider.requests[2]
+
+
+def events(*texts: str, stop: str | None) -> Reply:
+    chunks = [{"choices": [{"index": 0, "delta": {"role": "assistant", "content": text}}]} for text in texts]
+    usage = {"prompt_tokens": 120, "completion_tokens": 30, "total_tokens": TOKENS}
+    chunks += [{"choices": [{"index": 0, "delta": {}, "finish_reason": stop}], "usage": usage}]
+    body = "".join(f"data: {json.dumps({'id': 'c', 'model': 'main', **chunk})}\n\n" for chunk in chunks)
+    return Reply(body=body.encode(), headers={"content-type": "text/event-stream"})
+
+
+@pytest.mark.parametrize("is_sync", [False, True])
+async def test_stream_that_ends_early_is_repeated(provider: Provider, is_sync: bool) -> None:
+    model, provider.faults[1] = provider.model("main", events("Do", "ne.", stop="stop")), events("Do", stop=None)
+
+    def blocking(state: State) -> State:
+        return {"value": "".join(chunk.text for chunk in model.stream("Work."))}
+
+    async def awaiting(state: State) -> State:
+        return {"value": "".join([chunk.text async for chunk in model.astream("Work.")])}
+
+    result = await run(step_of(chain(blocking if is_sync else awaiting), output="value"))
+    assert (result.output, result.cost.tokens) == ("Done.", 2 * TOKENS)
+
+
+async def test_cache_tokens_are_priced(provider: Provider) -> None:
+    step = langgraph(create_agent(provider.model("main", Reply(text="Done.", tokens_cached=100, tokens_cache_write=10))))
+    price = Price(input=1, output=2, cached_input=0.1, cache_write=3)
+    async with wrap(Pipeline([Step("agent", step)]), store="memory", prices={"main": price}) as coordinator:
+        assert (await coordinator.run(Task("Work."))).cost.usd == pytest.approx((10 + 10 + 30 + 60) * 1e-6)
+
+
+async def test_limits_and_guardrails_are_final(provider: Provider) -> None:
+    model = provider.model("main", calls("look_up", {"key": "a"}))
+    limit = ModelCallLimitMiddleware(run_limit=1, exit_behavior="error")
+    assert_final(await run(langgraph(create_agent(model, [look_up], middleware=[limit]))), "ModelCallLimitExceededError")
+    assert_final(await run(langgraph(create_agent(model, [look_up]).with_config(recursion_limit=3))), "Recursion limit of 3")
+    blocking = create_agent(model, middleware=[PIIMiddleware("credit_card", strategy="block")])
+    assert_final(await run(langgraph(blocking), task=Task(CARD)), "PIIDetectionError")
+    too_long = provider.model("other", Reply(status=400, code="context_length_exceeded", message="Too long."))
+    assert_final(await run(langgraph(create_agent(too_long))), "Too long.")
+
+
+class River(BaseModel):
+    name: str
+
+
+class Lake(BaseModel):
+    depth: int
+
+
+async def test_structured_response_keeps_its_class(provider: Provider) -> None:
+    agent = create_agent(provider.model("main", calls("Lake", {"depth": 3})), response_format=ToolStrategy(River | Lake))
+    assert (await check_exact(langgraph(agent))).output == Lake(depth=3)
+
+
+async def test_file_input(provider: Provider) -> None:
+    await run(langgraph(create_agent(provider.model("main"))), task=Task("Read.", {"invoice": b"%PDF-1.7"}))
+    assert provider.requests[0][0][-1]["file"] == {"file_data": "data:application/pdf;base64,JVBERi0xLjc=", "filename": "invoice.pdf"}
+
+
+async def test_tool_middleware_runs_once(provider: Provider) -> None:
+    @wrap_tool_call
+    async def audit(request: Any, handler: Any) -> Any:
+        actions.append("audit")
+        return await handler(request)
+
+    model = provider.model("main", calls("look_up", {"key": "a"}), calls("refund", {"amount": 1}), DONE)
+    await run(langgraph(create_agent(model, [look_up, refund], middleware=[audit, reviewed()])), "yes")
+    assert actions == ["audit", "a", "audit", 1]
+
+
+@dataclass
+class Cart:
+    items: list[str] = field(default_factory=list)
+
+
+async def test_context_changes_are_restored(provider: Provider) -> None:
+    @tool
+    def add(item: str, runtime: ToolRuntime[Cart]) -> str:
+        """Add an item."""
+        runtime.context.items.append(item)
+        return str(runtime.context.items)
+
+    model = provider.model(
+        "main", calls("add", {"item": "a"}, {"item": "b"}), calls("refund", {"amount": 1}), calls("add", {"item": "c"}), DONE
+    )
+    agent = create_agent(model, [add, refund], middleware=[reviewed()], context_schema=Cart)
+    await run(langgraph(agent, context=Cart), "yes")
+    assert provider.requests[-1][-1] == "['a', 'b', 'c']"
+    assert_final(await run(langgraph(agent, context=Cart())), "shared by all runs")
+
+
+async def test_context_changes_of_nodes_are_restored() -> None:
+    def fill(state: State, runtime: Runtime[Cart]) -> None:
+        runtime.context.items.append("a")
+
+    def read(state: State, runtime: Runtime[Cart]) -> State:
+        return {"value": runtime.context.items}
+
+    assert (await check_exact(step_of(chain(fill, read, context=Cart), context=Cart, output="value"))).output == ["a"]
+
+
+@pytest.mark.parametrize("is_array", [True, False])
+async def test_artifacts(provider: Provider, is_array: bool) -> None:
+    class Table:
+        def sum(self) -> int:
+            return 3
+
+    @tool(response_format="content_and_artifact")
+    def measure() -> tuple[str, Any]:
+        """Measure."""
+        actions.append("measure")
+        return "measured", np.arange(3) if is_array else Table()
+
+    model = provider.model("main", calls("measure", {}), calls("refund", {"amount": 1}), DONE)
+
+    def total(state: Any) -> int:
+        return int(state["messages"][2].artifact.sum())
+
+    assert (await run(langgraph(create_agent(model, [measure, refund]), output=total))).output == 3
+    waits = create_agent(model, [measure, refund], middleware=[reviewed()])
+    assert (await run(langgraph(waits), "yes")).output == "Done."
+    result = await run(langgraph(waits, output=total), "yes")
+    assert result.output == 3 if is_array else "got Table" in str(result.error)
+    assert actions == ["measure", 1] * 3
+
+
+# --- custom graphs -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("as_subgraph", [False, True])
+async def test_rejection_in_custom_graph(provider: Provider, as_subgraph: bool) -> None:
+    model = provider.model("main", calls("refund", {"amount": 1}), DONE).bind_tools([refund])
+    builder = StateGraph(MessagesState).add_node("model", lambda state: {"messages": model.invoke(state["messages"])})
+    builder.add_node("tools", ToolNode([refund])).add_edge(START, "model").add_edge("tools", "model")
+    graph = builder.add_conditional_edges("model", tools_condition).compile()
+    result = await run(langgraph(chain(graph, state=MessagesState) if as_subgraph else graph, effects=["refund"]), check=rejecting(1))
+    assert (result.output, actions, len(provider.requests)) == ("Done.", [1], 3)
+    assert provider.requests[2][:3] == ["Work.", None, "receipt 1"]
+    assert "hint 1" in provider.requests[2][3]
+
+
+async def test_effect_called_by_hand_runs_once() -> None:
+    def pay(state: State) -> State:
+        return {"value": (refund.invoke({"amount": 1}), current_step(sync=True).attempt)}
+
+    graph = chain(pay, lambda state: {"log": [current_step().hint]})
+    result = await run(step_of(graph, effects=["refund"]), check=rejecting(1))
+    assert (actions, result.output["value"][0]) == ([1], "receipt 1")
+    assert "hint 1" in result.output["log"][0]
+
+
+async def test_rejection_keeps_superstep_of_effect() -> None:
+    paid = asyncio.Event()
+
+    async def pay(state: State) -> None:
+        await refund.ainvoke({"amount": 1})
+        paid.set()
+
+    async def slow(state: State) -> None:
+        await paid.wait()
+        actions.append("slow")
+
+    builder = StateGraph(State).add_node(pay).add_node(slow).add_node("reply", lambda state: actions.append("reply"))
+    graph = builder.add_edge(START, "pay").add_edge(START, "slow").add_edge(["pay", "slow"], "reply").compile()
+    assert (await run(step_of(graph, effects=["refund"]), check=rejecting(1))).success
+    assert actions == [1, "slow", "reply", "reply"]
+
+
+async def test_routers_and_sends_are_recorded(provider: Provider) -> None:
+    model = provider.model("main")
+
+    def route(state: State) -> list[Send]:
+        reply = model.invoke("Route.").text
+        actions.append("route")
+        return [Send("work", {"value": (reply, index)}) for index in range(2)]
+
+    builder = StateGraph(State).add_node("work", lambda state: {"log": [state["value"]]}).add_conditional_edges(START, route)
+    builder.add_node("review", lambda state: {"value": interrupt("Fine?")}).add_edge("work", "review")
+    result = await run(step_of(builder.compile()), "fine")
+    assert (result.output, actions, len(provider.requests)) == ({"log": [("Done.", 0), ("Done.", 1)], "value": "fine"}, ["route"], 1)
+
+
+async def test_concurrent_calls_in_node_keep_their_results(provider: Provider) -> None:
+    model = GenericFakeChatModel(messages=iter("12"))
+    inner = chain(lambda state: {"value": (state["value"], model.invoke(state["value"]).text)})
+    order = ["a", "b"]
+
+    async def fan_out(state: State) -> State:
+        results = {key: (await inner.ainvoke({"value": key}))["value"] for key in order}
+        order.reverse()
+        return {"value": results, "log": [interrupt("Fine?")]}
+
+    assert (await run(step_of(chain(fan_out), output="value"), "fine")).output == {"a": ("a", "1"), "b": ("b", "2")}
+
+
+async def test_blocking_model_call_in_async_node_is_charged(provider: Provider) -> None:
+    used = {"input_tokens": 2, "output_tokens": 1, "total_tokens": 3}
+    model = GenericFakeChatModel(messages=iter([AIMessage("Done.", usage_metadata=used)]))
+
+    async def ask_model(state: State) -> State:
+        return {"value": model.invoke("Work.").text}
+
+    result = await run(step_of(chain(ask_model, lambda state: {"log": [interrupt("Fine?")]}), output="value"), "fine")
+    assert (result.output, result.cost.tokens) == ("Done.", 3)
+
+
+class Survey(BaseModel):
+    rivers: dict[int, River] = {}
+    week: tuple[int, int] | None = None
+
+
+async def test_values_are_unchanged() -> None:
+    graph = chain(lambda state: {"rivers": {7: River(name="Saône")}}, lambda state: Survey(rivers=state.rivers, week=(1, 2)), state=Survey)
+    result = await check_exact(langgraph(graph, "", lambda ctx: Survey()))
+    assert result.output == await graph.ainvoke(Survey()) == {"rivers": {7: River(name="Saône")}, "week": (1, 2)}
+
+
+@pytest.mark.parametrize("draft", [("ai", "Draft."), {"role": "assistant", "content": "Draft."}, AIMessage("Draft.", id=None)])
+async def test_message_ids_are_stable(draft: Any) -> None:
+    def replace_all(state: MessagesState) -> Any:
+        return {"messages": [*(RemoveMessage(id=message.id) for message in state["messages"]), AIMessage("Final.")]}
+
+    graph = chain(lambda state: {"messages": [draft]}, replace_all, lambda state: None, state=MessagesState)
+    assert (await check_exact(langgraph(graph, output=lambda state: [one.content for one in state["messages"]]))).output == ["Final."]
+
+
+class Chat(TypedDict, total=False):
+    messages: Annotated[list[Any], operator.add]
+    summary: str
+
+
+async def test_default_output() -> None:
+    assert (await run(langgraph(chain(lambda state: {"summary": "Short."}, state=Chat)))).output == {"summary": "Short."}
+    assert (await run(langgraph(chain(lambda state: {"messages": [{"role": "assistant", "content": "Hi."}]}, state=Chat)))).output == "Hi."
+    assert_final(await run(langgraph(chain(lambda state: None, state=Chat))), "added none")
+
+
+async def test_retry_policy_and_error_handler() -> None:
+    def flaky(state: State) -> State:
+        actions.append("try")
+        raise KeyError("missing")
+
+    def handle(state: State, error: NodeError) -> State:
+        return {"value": repr(error.error)}
+
+    policy = RetryPolicy(initial_interval=0, jitter=False, retry_on=KeyError)
+    graph = StateGraph(State).add_node(flaky, retry_policy=policy, error_handler=handle).add_edge(START, "flaky").compile()
+    assert (await check_exact(step_of(graph, output="value"))).output == "KeyError('missing')"
+    assert actions == ["try"] * 3
+
+
+@pytest.mark.parametrize("as_node", [True, False])
+async def test_command_to_parent(as_node: bool) -> None:
+    inner = chain(lambda state: Command(graph=Command.PARENT, goto="finish", update={"value": 1}))
+    builder = StateGraph(State).add_node("inner", inner if as_node else lambda state: inner.invoke({**state})).add_edge(START, "inner")
+    builder.add_node("finish", lambda state: {"log": [state["value"]]}).add_edge("finish", END)
+    assert (await check_exact(step_of(builder.compile()))).output == {"value": 1, "log": [1]}
+
+
+async def test_finished_node_does_not_write_to_store_again() -> None:
+    def remember(state: State, runtime: Runtime[None]) -> None:
+        runtime.store.put(("notes",), str(len(runtime.store.search(("notes",)))), {})
+
+    store = InMemoryStore()
+    await run(step_of(chain(remember, lambda state: {"value": interrupt("Fine?")}, store=store)), "fine")
+    assert len(store.search(("notes",))) == 1
+
+
+async def test_change_in_place() -> None:
+    def append_and_return(state: MessagesState) -> MessagesState:
+        state["messages"].append(AIMessage("Done."))
+        return state
+
+    step = langgraph(chain(append_and_return, state=MessagesState), output=lambda state: [one.content for one in state["messages"]])
+    assert (await check_exact(step)).output == ["Work.", "Done."]
+    assert_final(await run(step_of(chain(lambda state: state["log"].append(1)))), "changed state['log'] in place")
+
+
+# --- interrupts ----------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("schema", "answer", "expected"),
+    [
+        (None, "False", "False False"),
+        (None, "true", "True True"),
+        (None, "no", "'no' False"),
+        (None, "No, keep them", "'No, keep them' False"),
+        (None, "noodles", "'noodles' True"),
+        (None, "007", "'007' True"),
+        (None, '{"a": 1}', "{'a': 1} True"),
+        (bool, "no", "False False"),
+        (int, "3", "3 True"),
+        (str, "3", "'3' True"),
+        (River, '{"name": "Saône"}', "River(name='Saône') True"),
+        ({"type": "boolean"}, "yes", "True True"),
+    ],
+)
+async def test_answer_types(schema: Any, answer: str, expected: str) -> None:
+    def ask(state: State) -> State:
+        return {"value": interrupt("Delete?", response_schema=schema)}
+
+    graph = chain(ask, lambda state: {"value": f"{state['value']!r} {bool(state['value'])}"})
+    assert (await run(step_of(graph, output="value"), answer)).output == expected
+
+
+async def test_refusal_survives_in_messages_and_output() -> None:
+    graph = chain(lambda state: {"messages": [AIMessage(interrupt("Send?"))]}, state=MessagesState)
+    assert (await run(langgraph(graph), "no")).output == "no"
+    assert (await run(step_of(chain(lambda state: {"value": interrupt("Send?")})), "no")).output["value"] == "no"
+
+
+class Even(BaseModel):
+    number: int
+
+    @field_validator("number")
+    @classmethod
+    def check(cls, number: int) -> int:
+        assert number % 2 == 0, "must be even"
+        return number
+
+
+async def test_invalid_answer_is_asked_again() -> None:
+    @tool
+    def pick() -> int:
+        """Pick a number."""
+        return interrupt("Number?", response_schema=Even).number
+
+    asked: list[str] = []
+    step = step_of(chain(lambda state: {"value": pick.invoke({})}), output="value")
+    assert (await run(step, "many", '{"number": 1}', '{"number": 2}', asked=asked)).output == 2
+    assert "must be even" in asked[2]
+
+
+async def test_node_restarts_once_per_interrupt(provider: Provider) -> None:
+    model, asked = provider.model("main"), list[str]()
+
+    async def review(state: State) -> State:
+        actions.append("start")
+        draft = (await model.ainvoke("Write.")).text
+        return {"value": [interrupt({"draft": draft * 1_000, "run": len(actions)}), interrupt("Second?")]}
+
+    result = await run(step_of(chain(review), output="value"), "one", "two", asked=asked)
+    assert (result.output, actions, len(provider.requests)) == (["one", "two"], ["start"] * 3, 1)
+    assert "Done." * 1_000 in asked[0]
+
+
+async def test_interrupts_of_effects_in_one_node() -> None:
+    @tool
+    async def send(to: str) -> str:
+        """Send."""
+        actions.extend([to] if interrupt(f"Send to {to}?") else [])
+        return to
+
+    async def notify(state: State) -> State:
+        return {"value": [await send.ainvoke({"to": to}) for to in "abc"], "log": [interrupt("Fine?")]}
+
+    result = await run(step_of(chain(notify), effects=["send"]), "yes", "no", "yes", "fine")
+    assert (result.output, actions) == ({"value": ["a", "b", "c"], "log": ["fine"]}, ["a", "c"])
+
+
+async def test_parallel_tools_get_their_own_answers() -> None:
+    @tool
+    async def confirm(name: str) -> str:
+        """Confirm."""
+        return f"{name}: {interrupt(name)}"
+
+    request = AIMessage("", tool_calls=[{"name": "confirm", "args": {"name": name}, "id": "same"} for name in "ab"])
+    graph = chain(lambda state: {"messages": request}, ToolNode([confirm]), state=MessagesState)
+    step = langgraph(graph, output=lambda state: [one.content for one in state["messages"][2:]])
+    assert (await CrashingHost(coordinator_of(step)).run(Task("Work."), str.upper)).output == ["a: A", "b: B"]
+
+
+async def test_blocked_threads_do_not_prevent_suspension() -> None:
+    def confirm(state: State) -> State:
+        return {"log": [current_step(sync=True).ask(state["value"])]}
+
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(2))
+    builder = (
+        StateGraph(State).add_node(confirm).add_conditional_edges(START, lambda state: [Send("confirm", {"value": key}) for key in "abc"])
+    )
+    result = await asyncio.wait_for(CrashingHost(coordinator_of(step_of(builder.compile()))).run(Task("Work."), str.upper), 60)
+    assert result.output == {"log": ["A", "B", "C"]}
+
+
+async def test_breakpoint_before_tools(provider: Provider) -> None:
+    step = langgraph(create_agent(provider.model("main", calls("refund", {"amount": 1}), DONE), [refund], interrupt_before=["tools"]))
+    asked: list[str] = []
+    assert_final(await run(step, "no", asked=asked), "chose not to continue")
+    assert ('refund {"amount": 1}' in asked[0], actions) == (True, [])
+    assert ((await run(step, "yes", check=rejecting(1))).output, actions) == ("Done.", [1])
+
+
+async def test_breakpoint_in_inner_graph() -> None:
+    inner = chain(lambda state: actions.append(1), lambda state: {"value": 2}, interrupt_after=["node0"])
+    assert ((await run(step_of(chain(lambda state: inner.invoke({**state})), output="value"), "yes")).output, actions) == (2, [1])
+
+
+# --- unsupported features ------------------------------------------------------------------------------------------------------
+
+
+def test_invalid_configuration() -> None:
+    agent = create_agent(GenericFakeChatModel(messages=iter([])), [refund])
+    cached = StateGraph(MessagesState).add_node("node", print, cache_policy=CachePolicy()).add_edge(START, "node")
+    for graph, options, text in [
+        (cached, {}, "compile"),
+        (entrypoint()(lambda value: value), {}, "functional API"),
+        (cached.compile(cache=InMemoryCache()), {}, "node cache"),
+        (cached.compile(checkpointer=BaseCheckpointSaver()), {}, "must not keep state"),
+        (cached.compile(checkpointer=InMemorySaver()).with_config(configurable={"thread_id": "1"}), {}, "must not keep state"),
+        (chain(cached.compile(checkpointer=True), state=MessagesState), {}, "checkpointer=True"),
+        (chain(lambda state: None), {}, "messages must be"),
+        (agent, {"output": "report"}, "output must be"),
+        (agent, {"effects": ["refnud"]}, "must name tools"),
+        (agent, {"effects": "refund"}, "collection of tool names"),
+    ]:
+        with pytest.raises(InvalidConfig, match=text):
+            langgraph(graph, **options)
+
+
+async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
+    inner, remembering = chain(lambda state: None), chain(lambda state: None, checkpointer=InMemorySaver())
+
+    def swallowing(code: Callable[[], Any]) -> Any:
+        def node(state: State) -> None:
+            with contextlib.suppress(Exception):
+                code()
+
+        return node
+
+    def remote(state: State) -> None:
+        raise GraphInterrupt([Interrupt("Fine?")])
+
+    async def blocking(state: State) -> None:
+        inner.invoke({})
+
+    for node, text in [
+        (swallowing(task(lambda: 1)), "@task"),
+        (swallowing(lambda: list(inner.stream({}, stream_mode="messages"))), "stream_mode"),
+        (swallowing(lambda: remembering.invoke({}, {"configurable": {"thread_id": "1"}})), "must not keep state"),
+        (remote, "RemoteGraph"),
+        (blocking, "must be awaited"),
+        (lambda state: {"value": object()}, "must be data"),
+    ]:
+        assert_final(await run(step_of(chain(node))), text)
