@@ -11,7 +11,7 @@ import base64
 import dataclasses
 import inspect
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, Union
+from typing import Any, Literal, TypeAlias, Union
 
 from langchain_core.exceptions import ContextOverflowError
 from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
@@ -40,7 +40,7 @@ from agentraft_ray.values.annotations import classes_within, is_typed_dict
 
 __all__ = ["langgraph"]
 
-_Graph = CompiledStateGraph[Any, Any, Any, Any]
+_Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 # By name, because the langchain package is optional.
 _FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
 _RUNNABLE_METHODS = frozenset({"invoke", "ainvoke", "stream", "astream", "batch", "abatch", "run", "arun"})

@@ -87,7 +87,8 @@ class Provider:
 
     def _reply(self, asked: Asked) -> Reply:
         script, turn = self.scripts[asked.body["model"]], sum(message["role"] == "assistant" for message in asked.body["messages"])
-        return self.faults.pop(len(self.server.asked), None) or script[min(turn, len(script) - 1)]
+        reply = self.faults.pop(len(self.server.asked), None) or script[min(turn, len(script) - 1)]
+        return Reply(text="Better.") if reply is DONE and "was rejected" in str(asked.body) else reply
 
 
 @pytest.fixture
@@ -202,7 +203,7 @@ async def test_approvals_cover_one_call_each(provider: Provider, mode: str) -> N
 async def test_rejection_continues_after_approved_call(provider: Provider) -> None:
     model = provider.model("main", calls("refund", {"amount": 1}), calls("look_up", {"key": "a"}), DONE)
     result = await run(langgraph(create_agent(model, [refund, look_up], middleware=[reviewed()])), "yes", check=rejecting(1))
-    assert (result.output, actions) == ("Done.", [1, "a", "a"])
+    assert (result.output, actions) == ("Better.", [1, "a", "a"])
     hint = provider.requests[3][-1]
     assert "hint 1" in hint
     assert provider.requests[3:] == [["Work.", None, "receipt 1", hint], ["Work.", None, "receipt 1", hint, None, "A"]]
@@ -447,7 +448,7 @@ async def test_rejection_in_custom_graph(provider: Provider, as_subgraph: bool) 
     builder.add_node("tools", ToolNode([refund])).add_edge(START, "model").add_edge("tools", "model")
     graph = builder.add_conditional_edges("model", tools_condition).compile()
     result = await run(langgraph(chain(graph, state=MessagesState) if as_subgraph else graph, effects=["refund"]), check=rejecting(1))
-    assert (result.output, actions, len(provider.requests)) == ("Done.", [1], 3)
+    assert (result.output, actions, len(provider.requests)) == ("Better.", [1], 3)
     assert provider.requests[2][:3] == ["Work.", None, "receipt 1"]
     assert "hint 1" in provider.requests[2][3]
 
@@ -473,7 +474,11 @@ async def test_rejection_keeps_superstep_of_effect() -> None:
         await paid.wait()
         actions.append("slow")
 
-    builder = StateGraph(State).add_node(pay).add_node(slow).add_node("reply", lambda state: actions.append("reply"))
+    def reply(state: State) -> State:
+        actions.append("reply")
+        return {"value": current_step().hint}
+
+    builder = StateGraph(State).add_node(pay).add_node(slow).add_node(reply)
     graph = builder.add_edge(START, "pay").add_edge(START, "slow").add_edge(["pay", "slow"], "reply").compile()
     assert (await run(step_of(graph, effects=["refund"]), check=rejecting(1))).success
     assert actions == [1, "slow", "reply", "reply"]
@@ -701,7 +706,7 @@ async def test_breakpoint_before_tools(provider: Provider) -> None:
     asked: list[str] = []
     assert_final(await run(step, "no", asked=asked), "chose not to continue")
     assert ('refund {"amount": 1}' in asked[0], actions) == (True, [])
-    assert ((await run(step, "yes", check=rejecting(1))).output, actions) == ("Done.", [1])
+    assert ((await run(step, "yes", check=rejecting(1))).output, actions) == ("Better.", [1])
 
 
 async def test_breakpoint_in_inner_graph() -> None:
