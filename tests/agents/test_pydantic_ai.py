@@ -175,7 +175,6 @@ async def test_toolsets_and_capabilities_that_load_on_demand(log: list[Any]) -> 
 
 
 async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -> None:
-    pytest.importorskip("fastmcp")
     from fastmcp.client.transports import StdioTransport
     from pydantic_ai.mcp import MCPToolset
 
