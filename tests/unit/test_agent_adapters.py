@@ -61,7 +61,7 @@ def test_a_tool_finds_the_step_whose_agent_runs_and_none_outside_of_it() -> None
     steps = [Step("first", lambda _: {"a": 1}), Step("agent", step_function(run, "an agent"))]
     result = wrap(Pipeline(steps)).run_sync(Task("Go", {"to": "Lyon"}, id="r"))
     assert result.output == 'r Go\nto: Lyon\nfirst: {"a": 1}'
-    with pytest.raises(LookupError, match="must come from an agent"):
+    with pytest.raises(LookupError, match="must be called from an agent"):
         current_step()
 
 
