@@ -122,6 +122,9 @@ class Interpreter:
 
     async def _timeout(self, node: Node, frame: _Frame, seen: str) -> str:
         try:
+            if node.varies:
+                async with asyncio.timeout(node.seconds):
+                    return await self._block(node.blocks[0], frame, seen)
             return await asyncio.wait_for(self._block(node.blocks[0], frame, seen), node.seconds)
         except TimeoutError:
             return _mix(seen, "timeout")

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, fields
 from itertools import count
 from random import Random
+from typing import NamedTuple
 
-__all__ = ["Block", "Faults", "Node", "draw_program"]
+__all__ = ["THEMES", "Block", "Faults", "Node", "Theme", "draw_program"]
 
 _MAX_DEPTH = 3
 _EFFECTS = 6  # names repeat, so some effects are requested twice
@@ -22,7 +23,8 @@ class Node:
         number: The position in the program.
         name: The name of the entry. Names repeat.
         blocks: The body of a call, the branches of control flow, or the tool calls of each turn of an agent.
-        varies: Whether the arguments depend on earlier outcomes. For a race, whether the cancelled branches are awaited.
+        varies: Whether the arguments depend on earlier outcomes. For a race, whether the cancelled branches are awaited. For a
+            timeout, whether it uses `asyncio.timeout` instead of `asyncio.wait_for`.
         catches: Whether the step continues after the entry has failed.
         seconds: The limit of a timeout.
     """
@@ -47,9 +49,27 @@ _WEIGHTS = {"effect": 3, "question": 2, "child": 1, "nested": 3, "gather": 2, "g
 _LEAVES = ("call", "effect", "question", "child")
 
 
-def draw_program(rng: Random, *, is_child: bool = False) -> Block:
-    """Return a program. Each uses a random subset of the kinds of statement."""
-    kinds = [kind for kind in _WEIGHTS if rng.random() < 0.5 and not (is_child and kind == "child")]
+class Theme(NamedTuple):
+    """Statements and faults that interact. An empty field stands for a random subset of all."""
+
+    kinds: tuple[str, ...] = ()
+    faults: tuple[str, ...] = ()
+
+
+THEMES = (
+    Theme(),
+    Theme(("agent",), ("rejection", "step_error", "crash", "rollback")),
+    Theme(),
+    Theme(("effect", "branch", "group", "question"), ("rejection", "crash")),
+    Theme(),
+    Theme(("nested", "group", "race"), ("outage", "invalid_key", "error", "crash")),
+    Theme(("timeout", "group", "race", "question", "effect"), ("crash", "timeout", "ambiguous_failure", "error")),
+)
+
+
+def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:
+    """Return a program for a parent or child run."""
+    kinds = theme.kinds or [kind for kind in _WEIGHTS if rng.random() < 0.5 and not (is_child and kind == "child")]
     weights = {"call": 5} | {kind: _WEIGHTS[kind] for kind in kinds} | ({"question": 6} if is_child else {})
     return _Generator(rng, weights, 3 if is_child else rng.choice((4, 8, 14))).block(0, 2 if is_child else 5)
 
@@ -76,7 +96,8 @@ class _Generator:
         if kind == "nested":
             return Node("call", number, f"outer{rng.randrange(2)}", (self.block(depth + 1, 3),), varies, catches)
         if kind == "timeout":
-            return Node(kind, number, blocks=((self._node(depth + 1, (*_LEAVES, "nested")),),), seconds=rng.choice((0.05, 0.3, 0.7, 3.0)))
+            body = tuple(self._node(depth + 1, (*_LEAVES, "nested")) for _ in range(rng.randint(1, 2)))
+            return Node(kind, number, blocks=(body,), varies=varies, seconds=rng.choice((0.05, 0.3, 0.7, 3.0)))
         if kind == "agent":
             return Node(kind, number, "agent", tuple(self._turn(depth) for _ in range(rng.randint(1, 3))))
         if kind == "gather" and depth:  # its branches outlive a failure, which only the end of the step may tolerate
@@ -118,9 +139,10 @@ class Faults:
     rollback: float = 0.0
 
     @classmethod
-    def drawn(cls, rng: Random) -> Faults:
+    def drawn(cls, rng: Random, theme: Theme) -> Faults:
         """Return the faults of one world."""
-        return cls(**{one.name: _CEILINGS.get(one.name, 0.06) * rng.random() * (rng.random() < 0.45) for one in fields(cls)})
+        names = theme.faults or [one.name for one in fields(cls) if rng.random() < 0.45]
+        return cls(**{name: _CEILINGS.get(name, 0.06) * rng.random() for name in names})
 
 
 _CEILINGS = {

@@ -27,7 +27,7 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
 from tests.simulator.replay.loop import Clock, VirtualLoop, virtual_environment
-from tests.simulator.replay.programs import Faults, draw_program
+from tests.simulator.replay.programs import THEMES, Faults, draw_program
 from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
 from tests.simulator.tally import Violation
 
@@ -49,15 +49,16 @@ class World:
         self.rng = rng = Random(f"replay {seed}")
         self.clock = Clock()
         self.seen: Counter[str] = Counter()
-        self.program = draw_program(rng)
-        self.child_program = draw_program(rng, is_child=True)
-        self.reads_hint = rng.random() < 0.3
+        theme = THEMES[seed % len(THEMES)]
+        self.program = draw_program(rng, theme)
+        self.child_program = draw_program(rng, theme, is_child=True)
+        self.reads_hint = rng.random() < 0.5
         self.latency_s = rng.choice((0.0, 0.001, 0.03, 0.15))
         self.table = LogTable(self.clock, _LIMITS)
         self.services = Services(self)
         self.has_hung = False
         self.process: Process | None = None
-        self._faults = Faults.drawn(rng)
+        self._faults = Faults.drawn(rng, theme)
         self._faults_left = rng.choice((2, 5, 10))
         self._histories: dict[str, History] = {}
         self._durable: set[str] = set()
