@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar
 from agentraft_ray.blocking import is_async
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.run import EFFECT_GRACE_S
+from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
 
 __all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads", "run_blocking"]
 
@@ -112,9 +113,12 @@ class Bridge:
         """Call `callback` on the host's event loop, before any later work of this caller."""
         callback()
 
-    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return the result of `work`, which continues if the caller is cancelled."""
-        return await asyncio.shield(self._host.detach(work))
+    async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
+        """Return the result of `work`, which continues if the caller is cancelled. Unless `may_leave()`, the caller still waits for it."""
+        cancellation = DeferredCancellation(may_leave)
+        result = await cancellation.wait(self._host.detach(work))
+        cancellation.pass_on()
+        return result
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
         """Return the result of a sync or async user function. Raises TimeoutError after `timeout_s` seconds."""
@@ -147,7 +151,7 @@ class _ThreadBridge(_OtherLoopBridge):
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         return _result(self._host.submit(work), None)
 
-    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
+    async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
         return await work
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:

@@ -17,7 +17,7 @@ from agentraft_ray.protocol.messages import InnerCall
 from agentraft_ray.protocol.records import CallRecorded, ErrorInfo
 from agentraft_ray.runtime.journal.bridges import Bridge
 from agentraft_ray.runtime.journal.execution import Backoff, Execution
-from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure
+from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import OutputType, PastType
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
@@ -183,7 +183,7 @@ class Call:
             info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
         else:
             info = ErrorInfo(CallFailed.__name__, f"{name!r} failed: {described(error)}", {"call": name, "kind": type(error).__name__})
-        return Outcome(encode_failure(error, outage), info, None, outage, error)
+        return Outcome(encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)), info, None, outage, error)
 
     async def wait_out(self, outcome: Outcome, backoff: Backoff) -> None:
         """Wait until the function may run again after an outage.
@@ -199,7 +199,7 @@ class Call:
     async def deliver(self, event: InnerCall) -> None:
         """Record the outcome of this call, and return when step code may see it."""
         execution = self.execution
-        reply = await self.bridge.on_host(execution.write(execution.outcome(self.scope, event)))
+        reply = await self.bridge.on_host(execution.deliver(self.scope, event))
         is_in_effect = any(outer.is_effect for outer in self.scope.lineage() if outer is not self.scope)
         if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
             await self.bridge.on_host(execution.stop())
@@ -213,10 +213,10 @@ class Call:
     async def _produced(self) -> Outcome:
         try:
             return await self.produce()
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
             self.is_cancelled = True
             if not self.execution.is_closed:
-                await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation()))
+                await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation(), error))
             raise
 
     async def _replayed(self) -> Outcome | None:
@@ -244,7 +244,7 @@ class Call:
         kind = CallRejected if outcome.error.kind == CallRejected.__name__ else CallFailed
         failure = kind(outcome.error.message, **outcome.error.fields)
         assert outcome.cause is not None
-        self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage)
+        self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data))
         raise failure from outcome.cause
 
 

@@ -16,12 +16,13 @@ class DeferredCancellation:
     """The cancellation requests that the current task receives during one call.
 
     Args:
-        is_over: Returns True if the attempt has ended. Cancellations then pass immediately.
+        may_pass: Returns True if a cancellation must not be held back, for example because the attempt has ended.
+        error: A cancellation that has already been caught.
     """
 
-    def __init__(self, is_over: Callable[[], bool]) -> None:
-        self._is_over = is_over
-        self._error: asyncio.CancelledError | None = None
+    def __init__(self, may_pass: Callable[[], bool], error: asyncio.CancelledError | None = None) -> None:
+        self._may_pass = may_pass
+        self._error = error
 
     @property
     def is_requested(self) -> bool:
@@ -34,7 +35,7 @@ class DeferredCancellation:
         try:
             yield
         except asyncio.CancelledError as error:
-            if self._is_over():
+            if self._may_pass():
                 raise
             self._error = error
 

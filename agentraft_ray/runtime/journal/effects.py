@@ -158,13 +158,14 @@ class EffectCall(_RunOnce):
     """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled or its attempt ends."""
 
     kind = "effect"
+    _is_delivering = False
 
     async def produce(self) -> Outcome:
         """See `Call.produce`."""
         await self.check_course()
         execution, backoff, restarts = self.execution, Backoff(), -1
         while True:
-            result = await self.bridge.shielded(self._begin_and_run(restarts))
+            result = await self.bridge.shielded(self._begin_and_run(restarts), lambda: execution.is_closed or not self._is_delivering)
             restarts = -1
             if isinstance(result, Outcome):
                 if result.outage is None:
@@ -238,6 +239,7 @@ class EffectCall(_RunOnce):
         elif self.is_cancelled:
             await self.bridge.on_host(self.execution.write(self.event("ended", outcome)))
         else:
+            self._is_delivering = True
             await self.deliver(self.event("ended", outcome))
 
     def encode(self, output: Any) -> bytes:

@@ -84,6 +84,7 @@ class _Failure(NamedTuple):
     path: bytes
     error: BaseException | None  # None for a cancelled call
     outage: Outage | None = None
+    inner_paths: tuple[bytes, ...] = ()  # of the calls inside it that caused it; a replay does not make them
 
 
 @dataclass(slots=True)
@@ -264,10 +265,7 @@ class Execution:
         return replace(event, path=scope.path, is_delivered=True, is_pinned=is_pinned)
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:
-        """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop.
-
-        An outcome returns when it is due for delivery.
-        """
+        """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop."""
         write = self._enqueue(event)
         await write.done
         return write.reply
@@ -279,20 +277,34 @@ class Execution:
             await self.stop()
         return reply
 
-    async def deliver_cancellation(self, scope: Scope, event: InnerCall) -> None:
+    async def deliver_cancellation(self, scope: Scope, event: InnerCall, error: asyncio.CancelledError) -> None:
         """Record that step code cancelled a call, and return when the step may see that. Runs on the host's event loop."""
         if not self.is_closed:
-            await self._deliver_despite(DeferredCancellation(lambda: self.is_closed), self.outcome(scope, event))
+            await self._deliver_despite(DeferredCancellation(lambda: self.is_closed, error), self.outcome(scope, event))
             self._failures.append(_Failure(scope.path, None))
+
+    async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
+        """Record an outcome like `write`, and return when it is due. As in a replay, it wins over a later cancellation."""
+        cancellation = DeferredCancellation(lambda: self.is_closed)
+        reply = await self._write_despite(cancellation, self.outcome(scope, event))
+        cancellation.pass_on()
+        return reply
 
     async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
         """Record an outcome and return when it is due, even if the task is cancelled. Do not return if the attempt is over."""
-        write = self._enqueue(event)
-        self._waits.add(write.done)
-        write.done.add_done_callback(self._waits.discard)
-        await cancellation.wait(write.done)
-        if write.reply is None:
+        if await self._write_despite(cancellation, event) is None:
             await cancellation.wait(self._new_wait())
+
+    async def _write_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> CallAcknowledged | None:
+        write = self._enqueue(event)
+        if not cancellation.is_requested:
+            with cancellation.caught():
+                await asyncio.shield(write.done)
+        if not write.done.done():  # the host will not cancel this task again
+            self._waits.add(write.done)
+            write.done.add_done_callback(self._waits.discard)
+        await cancellation.wait(write.done)
+        return write.reply
 
     def write_later(self, event: InnerCall) -> None:
         """Queue an event without waiting for it. It still precedes all later events."""
@@ -356,9 +368,9 @@ class Execution:
         self.deliveries += 1
         self._is_probing &= not is_live
 
-    def note_failure(self, path: bytes, error: BaseException, outage: Outage | None) -> None:
+    def note_failure(self, path: bytes, error: BaseException, outage: Outage | None, inner_paths: tuple[bytes, ...] = ()) -> None:
         """Note that step code receives `error` from the call at `path`."""
-        self._failures.append(_Failure(path, error, outage))
+        self._failures.append(_Failure(path, error, outage, inner_paths))
 
     def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
         """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them.
@@ -370,8 +382,17 @@ class Execution:
         for index, failure in enumerate(self._failures):
             is_suspect = index >= self._handled or id(failure.error) in chain
             if failure.path and ((is_suspect and (failure.outage is not None or not is_outage)) or (paths and failure.error is None)):
-                paths.append(failure.path)
-        return tuple(paths)
+                paths += (*failure.inner_paths, failure.path)
+        return tuple(dict.fromkeys(paths))
+
+    def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
+        """Return the paths of the calls inside `path` that `error` was raised from, and of those that were cancelled after them."""
+        chain = {id(cause) for cause in explicit_causes(error)}
+        paths: list[bytes] = []
+        for failure in self._failures:
+            if failure.path.startswith(path) and (id(failure.error) in chain or (paths and failure.error is None)):
+                paths += (*failure.inner_paths, failure.path)
+        return tuple(dict.fromkeys(paths))
 
     def outage_in(self, error: BaseException) -> Outage | None:
         """Return the outage that caused `error`. A replayed error reports the outage that was recorded with it."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, cast
 
 import msgspec
@@ -16,7 +16,7 @@ from agentraft_ray.providers.base import fault_of_status
 from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.taxonomy import FaultKind
 
-__all__ = ["decode_failure", "encode_failure", "explicit_causes", "is_final", "unavailable_service"]
+__all__ = ["decode_failure", "encode_failure", "explicit_causes", "inner_paths_of", "is_final", "unavailable_service"]
 
 _MODEL_CLIENTS = ("anthropic", "cohere", "google.genai", "groq", "litellm", "mistralai", "ollama", "openai", "pydantic_ai")
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
@@ -71,9 +71,15 @@ def _model_fault(error: BaseException) -> FaultKind | None:
     return None
 
 
-def encode_failure(error: BaseException, outage: Outage | None) -> bytes:
-    """Encode an exception's class, text, plain attributes and causes, together with the outage that it reports."""
-    return encode_output({"error": _describe(error, _MAX_DEPTH), "outage": outage and msgspec.to_builtins(outage)})
+def encode_failure(error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()) -> bytes:
+    """Encode an exception's class, text, plain attributes and causes, the outage that it reports, and the failed calls that led to it."""
+    inner = {"inner": list(inner_paths)} if inner_paths else {}
+    return encode_output({"error": _describe(error, _MAX_DEPTH), "outage": outage and msgspec.to_builtins(outage), **inner})
+
+
+def inner_paths_of(data: bytes) -> tuple[bytes, ...]:
+    """Return the `inner_paths` that were passed to `encode_failure`."""
+    return tuple(decode_output(data).get("inner", ()))
 
 
 def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:

@@ -10,6 +10,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, StepContext
 from agentraft_ray.blocking import is_async
+from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
 from agentraft_ray.protocol.records import CallRecorded, decode_record
 from tests.runtime.journal.helpers import TASK, HttpError, Service, coordinator_for, rejects_drafts, run_with_answers
@@ -183,3 +184,38 @@ async def test_parallel_branches_start_before_the_first_replayed_outcome() -> No
 
     result = await run_with_answers(coordinator_for(step, limits=PATIENT), "yes")
     assert result.output == [["same 1", "same 3"], ["same 2"], "yes"]
+
+
+@pytest.mark.parametrize("is_effect", [False, True])
+async def test_result_that_is_being_recorded_wins_over_a_cancellation(is_effect: bool) -> None:
+    service, calls = Service(), []
+
+    class CancellingStore(InMemoryCheckpointStore):
+        async def append(self, entry: AppendEntry) -> Answer:
+            if service.calls and calls:
+                calls.pop().cancel()
+            return await super().append(entry)
+
+    async def step(ctx: StepContext) -> str:
+        call = asyncio.ensure_future(ctx.once("pay", service, "pay") if is_effect else ctx.call(service, "pay", name="pay"))
+        calls.append(call)
+        return await call
+
+    assert (await run_with_answers(coordinator_for(step, store=CancellingStore(), max_retries=0))).output == "pay 1"
+    assert not calls
+
+
+async def test_retry_repeats_the_inner_cause_of_a_replayed_failure() -> None:
+    service = Service(inner=[ValueError("flaky")])
+
+    async def step(ctx: StepContext) -> str:
+        async def outer() -> str:
+            return await ctx.call(service, "inner", name="inner")
+
+        try:
+            return await ctx.call(outer, name="outer")
+        except CallFailed:
+            await ctx.ask("Give up?")
+            raise
+
+    assert (await run_with_answers(coordinator_for(step, max_retries=1, limits=PATIENT), "yes")).output == "inner 2"
