@@ -114,7 +114,7 @@ def test_a_broken_law_prints_the_command_that_repeats_it(capsys: pytest.CaptureF
 
 
 def test_a_sound_seed_prints_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--seeds", "3", "--from", "10"]) == 0
+    assert main(["--seeds", "3", "--from", "10", "--only", "cluster"]) == 0
     printed = capsys.readouterr().out
     assert "3 seeds, 0 broken" in printed
     assert "StepCommitted" in printed

@@ -57,6 +57,7 @@ class _Entry:
     request: Request
     outcome: str
     tick: int  # of the first receipt
+    latest: int  # the tick of the first receipt in the latest retry that requested it
     order: int | None  # the tick of the first receipt since the last retry, or None
 
     @property
@@ -139,7 +140,7 @@ class History:
         if entry is not None and entry.outcome != outcome:
             self._fail("replay gives the same outcomes", f"{key}: {entry.outcome}, then {outcome}")
         if entry is None or entry.order is None:
-            self._add(_Entry(request, outcome, tick if entry is None else entry.tick, tick))
+            self._add(_Entry(request, outcome, tick if entry is None else entry.tick, tick, tick))
         else:
             self._check_replayed(request, entry)
         request.trace.received.setdefault(key, tick)
@@ -228,8 +229,9 @@ class History:
         """Return a test for the entries up to the end of the turn of the last effect."""
         done = [key for key, one in self._entries.items() if one.request.runs_once and not one.has_failed and not self.waived]
         ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
-        last = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
-        return lambda entry: entry.tick <= last or any(_share_a_turn(entry.request.key, key) for key in done)
+        first = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
+        latest = max((entry.latest for entry in ends if not entry.has_failed), default=-1)
+        return lambda one: (one.tick <= first and one.latest <= latest) or any(_share_a_turn(one.request.key, key) for key in done)
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
         trace = entry.request.trace
