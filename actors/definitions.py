@@ -10,7 +10,7 @@ import dataclasses
 import inspect
 import io
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
@@ -18,16 +18,15 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import msgspec
 
 from agentraft_ray.actors.rpc.messages import decode
-from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray.runtime.definitions import Definition, step_modules
 from agentraft_ray.runtime.import_paths import import_object, path_of
 from agentraft_ray.values.annotations import with_types
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["Definition", "definition_in", "definition_of", "document_name", "load_compiled", "pickled"]
+__all__ = ["definition_of", "load_compiled", "pickled"]
 
 _IDENTITIES: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 _STRUCTS: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -144,24 +143,6 @@ def _add_methods(kind: Any, methods: dict[str, Any]) -> None:
         setattr(kind, name, value)
 
 
-class Definition(msgspec.Struct, frozen=True, array_like=True):
-    """A pipeline and a verifier by import path ("" = not by path), the settings of `wrap`, and the pickled rest.
-
-    `value` = ``{"pipeline": ..., "verifier": ...}`` of what has no path, b"" where everything has one. Without a verifier in
-    either, every process finds one as `wrap` does; where that differs, the fingerprints do.
-    """
-
-    pipeline: str
-    verifier: str
-    settings: RunSettings
-    value: bytes = b""
-
-    @property
-    def is_by_path(self) -> bool:
-        """Whether any process that can import it can load it, also after this cluster is gone."""
-        return not self.value
-
-
 def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings) -> Definition:
     """The definition of what `wrap` was given; objects that are variables of importable modules travel by path.
 
@@ -169,7 +150,7 @@ def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, set
     """
     found: Pipeline = import_object(pipeline) if isinstance(pipeline, str) else pipeline
     _check_kind(found, Pipeline, pipeline)
-    modules = [*_modules_of(found), "__main__"]
+    modules = [*step_modules(found), "__main__"]
     if isinstance(pipeline, str):
         modules.insert(0, pipeline.partition(":")[0])
     pipeline_path = pipeline if isinstance(pipeline, str) else path_of(found, modules)
@@ -199,23 +180,9 @@ def load_compiled(data: bytes) -> CompiledPipeline:
     return replace(compile_pipeline(pipeline, verifier, definition.settings), definition=data)
 
 
-def document_name(fingerprint: bytes) -> str:
-    """Key of a definition by path in the store."""
-    return f"definition:{fingerprint.hex()}"
-
-
-async def definition_in(store: RunStore, plan: Plan) -> bytes | None:
-    """The definition by path of the pipeline with this plan, None where the store does not know it. Raises StoreError."""
-    return await store.document(document_name(plan.fingerprint))
-
-
 def _check_kind(found: object, kind: type, name: object) -> None:
     if not isinstance(found, kind):
         raise InvalidConfig(f"{name!r:.200} names a {type(found).__name__}, not a {kind.__name__}")
-
-
-def _modules_of(pipeline: Pipeline) -> Iterable[str]:
-    return [name for step in pipeline.block if isinstance(name := getattr(step.fn, "__module__", None), str)]
 
 
 def _pickled(carried: dict[str, Any], name: str) -> bytes:

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from agentraft_ray.actors.definitions import Definition, definition_in, document_name, load_compiled
+from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, StepRequest, VerdictRequest, decode
 from agentraft_ray.actors.rpc.names import group_of
@@ -25,6 +25,7 @@ from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import TaskRecord
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray.runtime.definitions import Definition, definition_in, document_name
 from agentraft_ray.runtime.run_log import changed_between
 from agentraft_ray.runtime.scheduler import ActiveRun
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult

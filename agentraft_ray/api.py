@@ -24,6 +24,7 @@ from agentraft_ray.providers.connections import guard_process
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.coordinator import Coordinator
+from agentraft_ray.runtime.definitions import DefinitionRecorder
 from agentraft_ray.runtime.executor import Environment, LocalBreakers
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
@@ -167,7 +168,10 @@ def wrap(
     store_limits = settings.limits if limits is not None or config is not None else _with_retention(settings.limits)
     run_store, mirror = _open_store(store if store is not None else given.store, durability, store_limits)
     owns_store = not isinstance(store if store is not None else given.store, RunStore)
-    return coordinator_of(compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store)
+    recorder = None
+    if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
+        recorder = DefinitionRecorder(pipeline, given.verifier if verifier is None else verifier, settings, compiled.plan)
+    return coordinator_of(compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, recorder=recorder)
 
 
 def coordinator_of(
@@ -178,6 +182,7 @@ def coordinator_of(
     *,
     mirror: Mirror | None = None,
     owns_store: bool = False,
+    recorder: DefinitionRecorder | None = None,
 ) -> Coordinator:
     """A coordinator in this process for a pipeline that was put together already; `owns_store`: it closes the store with itself.
 
@@ -198,7 +203,7 @@ def coordinator_of(
         owner = Owner(store, compiled.limits.lease_ttl_s)
         return Environment(compiled, store, cipher, logs, breakers, threads, owner, mirror, ChildRuns(child))
 
-    return Coordinator(environment, on_event, owns_store=owns_store)
+    return Coordinator(environment, on_event, owns_store=owns_store, recorder=recorder)
 
 
 def _chosen(verifier: Verifier | None) -> Verifier:

@@ -66,12 +66,13 @@ class StepRun:
         return self._load() if self._load is not None else None
 
     def to_dict(self) -> dict[str, Any]:
-        """Plain data for JSON, without the output."""
+        """Return the step as plain data for JSON. `output` is None unless the step is committed."""
         return {
             "index": self.index,
             "name": self.name,
             "status": self.status,
             "attempts": self.attempts,
+            "output": output_as_json(self.output),
             "error": self.error or None,
             "traceback": self.traceback or None,
             "verification": self.verification.to_dict() if self.verification is not None else None,
@@ -170,7 +171,7 @@ class RunResult:
         }
 
     def to_dict(self) -> dict[str, Any]:
-        """All of it as plain data for JSON, for any class of the output; the steps come without their outputs.
+        """Return the result as plain data for JSON, including the committed output of every step, whatever its class.
 
         >>> import json
         >>> json.dumps(RunResult("tides", True, output=b"\\x00").to_dict()["output"])

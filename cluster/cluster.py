@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from agentraft_ray.actors.coordinator import CoordinatorSettings
-from agentraft_ray.actors.definitions import definition_in, definition_of, load_compiled
+from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.api import wrap
@@ -26,6 +26,7 @@ from agentraft_ray.cluster.stores import store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.runtime.definitions import definition_in
 from agentraft_ray.runtime.executor import Environment, LocalBreakers
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner

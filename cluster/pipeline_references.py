@@ -6,13 +6,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from agentraft_ray.actors.definitions import Definition, definition_in, definition_of, document_name, load_compiled
+from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.runtime.definitions import Definition, definition_in, document_name
 from agentraft_ray.runtime.run_log import RunLogs, changed_between
 from agentraft_ray.taxonomy import Cost
 
@@ -49,25 +50,22 @@ async def keep(store: RunStore, known: PipelineReference) -> None:
 
 
 async def reference_of_run(store: RunStore, cipher: Cipher, run_id: str, others: Iterable[PipelineReference] = ()) -> PipelineReference:
-    """The pipeline that a run was admitted with, as the store knows it; else the one of `others` that it is. The pipeline of a script is
-    not recorded.
+    """The pipeline that a run was admitted with, as the store knows it; else, or if that cannot be imported here, the one of `others`
+    that it is.
 
     Raises RunNotFound, and FingerprintMismatch where the store does not know it, or it has changed.
     """
     logs = RunLogs(store, cipher)
     admitted = await logs.admitted_plan(run_id)
     data = await definition_in(store, admitted)
-    if data is None:
+    try:
+        found = _recorded(run_id, data)
+    except (FingerprintMismatch, InvalidConfig):
         for other in others:
             if other.fingerprint == admitted.fingerprint:
                 await keep(store, other)
                 return other
-        raise FingerprintMismatch(
-            f"run {run_id}: neither the store nor [serve.pipelines] in agentraft.toml says where its pipeline is; name it: --pipeline "
-            "package.module:attribute",
-            run_id=run_id,
-        )
-    found = _loaded(data)
+        raise
     if found.fingerprint != admitted.fingerprint and (await logs.meta(run_id)).status != "finished":  # else its log answers
         raise FingerprintMismatch(
             f"run {run_id}: {found.path!r} has changed since the run was admitted: "
@@ -91,6 +89,16 @@ def budget_of(limits: Mapping[str, Any]) -> Budget | None:
     except (TypeError, ValueError) as error:
         raise InvalidConfig(f"a budget is made of numbers: {error}") from None
     return Budget(**whole, **other, reserve=reserve)  # type: ignore[arg-type]
+
+
+def _recorded(run_id: str, definition: bytes | None) -> PipelineReference:
+    if definition is None:
+        raise FingerprintMismatch(
+            f"run {run_id}: neither the store nor [serve.pipelines] in agentraft.toml says where its pipeline is; name it: --pipeline "
+            "package.module:attribute",
+            run_id=run_id,
+        )
+    return _loaded(definition)
 
 
 def _loaded(definition: bytes) -> PipelineReference:

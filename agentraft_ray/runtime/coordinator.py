@@ -46,6 +46,7 @@ from agentraft_ray.runtime.commands import (
     reopen,
 )
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
+from agentraft_ray.runtime.definitions import DefinitionRecorder
 from agentraft_ray.runtime.executor import Environment, LocalEngine, LocalRun
 from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.observers import EventHook, EventSink, announcements_of, logged_events, resumed
@@ -446,12 +447,20 @@ class Coordinator:
     lasts as long as the process. `close` (or ``async with``) drains all work in progress in the running loop.
     """
 
-    def __init__(self, make_environment: Callable[[], Environment], on_event: EventHook | None = None, *, owns_store: bool = False) -> None:
+    def __init__(
+        self,
+        make_environment: Callable[[], Environment],
+        on_event: EventHook | None = None,
+        *,
+        owns_store: bool = False,
+        recorder: DefinitionRecorder | None = None,
+    ) -> None:
         if isinstance(make_environment, Pipeline):
             raise InvalidConfig("a coordinator is made by wrap: write wrap(pipeline, config=config)")
         self._make_environment = make_environment
         self._on_event = on_event
         self._owns_store = owns_store
+        self._recorder = recorder
         self._loops: dict[asyncio.AbstractEventLoop, _OnLoop] = {}
         self._changing = threading.Lock()
         self._known: AcknowledgedLogs | None = None
@@ -713,6 +722,8 @@ class Coordinator:
                 if here.runs is None:
                     environment = self._make_environment()
                     await environment.store.open()
+                    if self._recorder is not None:
+                        await self._recorder.record(environment.store)
                     if self._known is None:
                         self._known = AcknowledgedLogs(environment.limits.remembered_runs_max)
                     here.runs = LocalRuns(environment, self._known)

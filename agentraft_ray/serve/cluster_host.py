@@ -8,13 +8,13 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from agentraft_ray.actors.breaker.actor import standings_in
-from agentraft_ray.actors.definitions import definition_in, document_name
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.ledger import Ledger
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
+from agentraft_ray.runtime.definitions import definition_in, document_name
 from agentraft_ray.serve.services import BreakerView, Opening, Services, breaker_views, not_served, refuse_alike
 from agentraft_ray.serve.settings import ServeSettings
 

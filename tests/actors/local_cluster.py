@@ -23,7 +23,7 @@ from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, ClusterStore, StoreSpec, open_store
 from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettings
-from agentraft_ray.actors.definitions import Definition, load_compiled
+from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.hosting import LongPollActor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import PeerLost
@@ -44,6 +44,7 @@ from agentraft_ray.protocol.records import Record, RunFinished, StepCommitted, d
 from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.runtime.commands import approval_command, cancel_command
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.runtime.definitions import Definition
 from agentraft_ray.runtime.observers import EventSink
 from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.telemetry.tracing import current_trace

@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
-from agentraft_ray.actors.definitions import Definition, definition_of, load_compiled
+from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.pending_runs import PendingRun
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
@@ -20,6 +20,7 @@ from agentraft_ray.cluster.client import Subscriber
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.runtime.definitions import Definition
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors import local_cluster
 from tests.actors.conftest import Start

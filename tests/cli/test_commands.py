@@ -208,9 +208,41 @@ def test_a_finished_run_is_answered_after_its_pipeline_has_changed(agentraft: Ag
     assert "its goal differs" in agentraft("run", "deployed:deployed", "--goal", "another", "--id", "deployed", code=1).err
 
 
-def test_a_run_of_a_script_continues_by_its_id_alone(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def run_script(project: Path, name: str, arguments: str) -> None:
+    """Start the run `name` from a script. The step functions, the pipeline and the call of `wrap` are in three different modules."""
+    (project / f"{name}.py").write_text(
+        "from agentraft_ray import RulesVerifier\nfrom more import Pipeline, gated\n"
+        f"pipeline, rules = Pipeline(gated.block, name={name!r}), RulesVerifier(min_length=2)\n"
+    )
+    script = f"import {name}; from agentraft_ray import Task, wrap; wrap({arguments}, store='embedded').run_sync(Task('g', id={name!r}))"
+    subprocess.run([sys.executable, "-c", script], cwd=project, env={**os.environ, "PYTHONPATH": str(ROOT)}, check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "arguments"),
+    [("by_object", "by_object.pipeline"), ("by_path", "'by_path:pipeline'"), ("ruled", "ruled.pipeline, verifier=ruled.rules")],
+)
+def test_resume_finds_the_pipeline_of_a_script(agentraft: Agentraft, project: Path, name: str, arguments: str) -> None:
+    run_script(project, name, arguments)
+    agentraft("cancel", name)
+    agentraft("retry", name, code=3)
+    agentraft("approve", name)
+    assert agentraft("resume", name).out == "out 0\n"
+
+
+def test_resume_falls_back_to_served_pipeline(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_script(project, "old_module", "old_module.pipeline")
+    (project / "old_module.py").rename(project / "new_module.py")
+    assert "'old_module:pipeline' cannot be imported" in agentraft("resume", "old_module", code=2).err
+    monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"moved": "new_module:pipeline"}')
+    agentraft("approve", "old_module")
+    assert agentraft("resume", "old_module").out == "out 0\n"
+
+
+def test_script_pipeline_without_import_path_must_be_named(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (project / "own.py").write_text("from more import Pipeline, gated\nown = Pipeline(gated.block, name='own')\n")
-    script = "from agentraft_ray import Task, wrap; from own import own; wrap(own, store='embedded', {}).run_sync(Task('g', id='{}'))"
+    script = "from agentraft_ray import *; from more import gated; wrap(Pipeline(gated.block, name='own'), store='embedded', {})"
+    script += ".run_sync(Task('g', id='{}'))"
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
     for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "speculate_max=2"), ("moved", "max_retries=7")):
         subprocess.run([sys.executable, "-c", script.format(options, run_id)], cwd=project, env=settings, check=True)

@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Checkpoint, Coordinator, Limits, Pipeline, RunResult, Step, StepContext, Task, wrap
-from agentraft_ray.actors.definitions import document_name
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
@@ -26,6 +25,7 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.errors import RunNotFound
 from agentraft_ray.identity import digest, digest_of_parts
 from agentraft_ray.ledger import Ledger
+from agentraft_ray.runtime.definitions import document_name
 from tests.store.servers import TestServer, running
 
 pytestmark = pytest.mark.server

@@ -93,6 +93,15 @@ async def test_a_failed_run_says_in_json_where_and_why() -> None:
     assert "in breaks" in told["steps"][0]["traceback"]
 
 
+@pytest.mark.parametrize("status", ["failed", "waiting"])
+async def test_json_of_unfinished_run_has_committed_outputs(status: str) -> None:
+    last = Step("send", lambda ctx: 1 / 0, approve_before=status == "waiting")
+    result = await wrap(Pipeline([Step("bill", lambda ctx: LINE), last]), store="memory", max_retries=0).run(Task("t"))
+    document = json.loads(json.dumps(result.to_dict()))
+    assert document["status"] == status
+    assert [step["output"] for step in document["steps"]] == [{"amount": "1.10", "due": "2026-12-23"}, None]
+
+
 @pytest.mark.parametrize("copied", [copy.deepcopy, lambda result: pickle.loads(pickle.dumps(result))], ids=["copy", "another process"])
 async def test_a_result_can_be_copied_and_sent_to_another_process(copied: Any) -> None:
     def breaks(ctx: Any) -> str:
