@@ -15,6 +15,7 @@ from typing import Any
 import ray
 from ray._private import ray_constants, services
 from ray._private import state as ray_state
+from ray._private.authentication import authentication_token_setup
 from ray._private.authentication.authentication_utils import is_token_auth_enabled
 from ray._private.worker import global_worker
 from ray.autoscaler.v2.sdk import get_cluster_resource_state
@@ -56,6 +57,10 @@ _FREED_S = 5.0
 _POLL_S = 0.1
 _AS_JOB = "ray job submit --working-dir . -- python your_program.py"
 _DESCRIBE_S = 60.0
+_AUTHENTICATION_FIX = (
+    "if it uses token authentication, set RAY_AUTH_MODE=token and provide its token in RAY_AUTH_TOKEN or ~/.ray/auth_token; "
+    "otherwise set RAY_AUTH_MODE=disabled"
+)
 
 
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
@@ -85,17 +90,30 @@ def join(address: str | None) -> bool:
     wanted = _wanted(address) or "auto"
     if ray.is_initialized():
         return False
+    fix = "start one with `ray start --head`, name it by RAY_ADDRESS, or let Cluster.launch() start one here"
     try:
-        with _on_loopback() if _is_on_loopback_alone(wanted) else contextlib.nullcontext():
+        is_local = _is_on_loopback_alone(wanted)
+        fix = _AUTHENTICATION_FIX  # the address is reachable, and Ray reports a rejected client as a failure to connect
+        if is_local:
+            _use_local_token()
+        with _on_loopback() if is_local else contextlib.nullcontext():
             ray.init(address=wanted, namespace=names.NAMESPACE, logging_level="warning")
     except InvalidConfig:
         raise
     except (ConnectionError, RayError, RuntimeError, ValueError) as error:
-        raise InvalidConfig(
-            f"no Ray cluster can be joined at {wanted!r} ({error}); start one with `ray start --head`, name it by RAY_ADDRESS, "
-            "or let Cluster.launch() start one here"
-        ) from None
+        raise InvalidConfig(f"no Ray cluster can be joined at {wanted!r} ({error}); {fix}") from None
     return True
+
+
+def _use_local_token() -> None:
+    """Authenticate with this user's token, unless RAY_AUTH_MODE is set.
+
+    Ray 2.60 requires a token in the clusters that a program starts, but sends one only to the address "auto". Later releases send it by
+    default and do not have this private function.
+    """
+    enable = getattr(authentication_token_setup, "maybe_enable_token_auth_if_token_available", None)
+    if enable is not None:
+        enable(warn_if_disabled=False)
 
 
 def keep_sigterm_graceful() -> None:

@@ -32,13 +32,24 @@ def place() -> Iterator[Path]:
     shutil.rmtree(made, ignore_errors=True)
 
 
-def start(place: Path, *words: str) -> subprocess.Popen[str]:
-    """A command in `place`, whose Ray, token and store are its own."""
+def environment_of(place: Path) -> dict[str, str]:
+    """Return the environment variables with which a process uses the Ray, the token and the store of `place`."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_", "AGENTRAFT_"))}
     own = {"HOME": str(place), "RAY_TMPDIR": str(place), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
+    return {**kept, **own, **lean_ray(), "RAY_worker_niceness": "5"}
+
+
+def start(place: Path, *words: str) -> subprocess.Popen[str]:
+    """A command in `place`, whose Ray, token and store are its own."""
     command = [sys.executable, "-m", "agentraft_ray.cli", *words, "--json"]
-    env = {**kept, **own, **lean_ray(), "RAY_worker_niceness": "5"}
-    return subprocess.Popen(command, cwd=place, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(command, cwd=place, env=environment_of(place), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def connect(place: Path, address: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a program in another directory that joins the cluster by its address."""
+    command = [sys.executable, "-c", "from agentraft_ray.cluster import Cluster\nwith Cluster.connect() as cluster: print(cluster.name)"]
+    env = {**environment_of(place), "RAY_ADDRESS": address, **variables}
+    return subprocess.run(command, cwd="/", env=env, capture_output=True, text=True, timeout=WAIT_S, check=False)
 
 
 def call(place: Path, *words: str, code: int = 0) -> Any:
@@ -69,8 +80,13 @@ def served(place: Path, run_id: str) -> None:
 @pytest.mark.drill
 def test_a_cluster_is_kept_up_found_used_and_ended_by_commands(place: Path) -> None:
     (place / "tiny.py").write_text("from agentraft_ray import Pipeline, Step\n\nsay = Pipeline([Step('say', lambda ctx: ctx.task.goal)])\n")
-    assert call(place, "cluster", "up", "--detach", "--workers", "1")["is_ready"]
+    up = call(place, "cluster", "up", "--detach", "--workers", "1")
     try:
+        assert up["is_ready"]
+        joined = connect(place, up["address"])
+        assert joined.stdout == "default\n", joined.stderr
+        rejected = connect(place, up["address"], RAY_AUTH_MODE="disabled", RAY_NUM_REDIS_GET_RETRIES="1")
+        assert "set RAY_AUTH_MODE=token" in rejected.stderr.splitlines()[-1]
         assert any(name.startswith("default/worker") for name in call(place, "cluster", "status")["actors"])
         assert call(place, "run", "tiny:say", "--goal", "hello", "--id", "one", "--cluster")["output"] == "hello"
         assert call(place, "cluster", "up", code=2) is None, "there is one already"
