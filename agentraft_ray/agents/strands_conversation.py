@@ -294,7 +294,19 @@ def _add_hooks(agent: Agent, member: _Member) -> None:
     agent.add_hook(hook(Conversation.identify_call), BeforeToolCallEvent, order=_FIRST)
     agent.add_hook(hook(Conversation.note_arguments), BeforeToolCallEvent, order=_LAST)
     agent.add_middleware(InvokeModelStage, middleware(Conversation.invoke_model))
+    agent.add_middleware(ExecuteToolStage, _keep_cancellation)
     agent.add_middleware(ExecuteToolStage, middleware(Conversation.execute_tool))
+
+
+async def _keep_cancellation(context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
+    """Let a cancellation pass while an effect continues. Strands fails to close its generator, and would report that as a tool error."""
+    try:
+        async for event in proceed(context):
+            yield event
+    except RuntimeError as error:
+        if isinstance(error.__context__, asyncio.CancelledError):
+            raise error.__context__ from None
+        raise
 
 
 class Conversation:

@@ -16,6 +16,7 @@ from pydantic import BaseModel
 from strands import Agent, ToolContext, tool
 from strands.agent.conversation_manager import SlidingWindowConversationManager, SummarizingConversationManager
 from strands.hooks import AfterToolCallEvent, BeforeInvocationEvent, BeforeModelCallEvent, BeforeToolCallEvent, BeforeToolsEvent
+from strands.models import BedrockModel, ModelCapabilities, ModelInfo
 from strands.models.routing import ModelRouter
 from strands.multiagent import GraphBuilder, Swarm
 from strands.session import FileSessionManager
@@ -193,6 +194,19 @@ async def test_gateway_has_no_list_price_and_cache_counts_once(provider: Provide
     provider.scripts["main"] = [Says("Done.", metadata={"prompt_tokens_details": {"cached_tokens": 100}})]
     result = await wrap(Pipeline([Step("agent", strands(lambda: agent_of(provider.openai())))])).run(Task("Work."))
     assert (result.cost.tokens, result.cost.usd) == (TOKENS, None)
+
+
+async def test_model_state_is_restored(provider: Provider) -> None:
+    class Stateful(BedrockModel):
+        def stream(self, *args: Any, model_state: dict[str, Any], **kwargs: Any) -> Any:
+            actions.append(dict(model_state))
+            model_state["response_id"] = len(actions)
+            return super().stream(*args, **kwargs)
+
+    model = provider.bedrock()
+    model.__class__ = Stateful
+    await interrupt_at_call(coordinator_of(strands(lambda: agent_of(model))), Task("Work."), 2)
+    assert actions == [{}, "a", {"response_id": 1}]
 
 
 async def test_callback_handler_gets_joined_text_and_default_is_silent(provider: Provider, capsys: pytest.CaptureFixture[str]) -> None:
@@ -481,7 +495,7 @@ async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) ->
 
 
 async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider) -> None:
-    is_retrying, released = asyncio.Event(), []
+    is_retrying, released, statuses = asyncio.Event(), [], []
 
     @tool
     async def pay() -> str:
@@ -504,10 +518,16 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
 
     provider.scripts["main"] = [calls("pay"), DONE]
     model, loop = provider.bedrock(), asyncio.get_running_loop()
-    pipeline = Pipeline([Step("agent", strands(lambda: agent_of(model, Tools()), effects=["pay"]), timeout_s=3600)])
+
+    def note_result(event: AfterToolCallEvent) -> None:
+        statuses.append(event.result["status"])
+
+    step = strands(lambda: agent_of(model, Tools(), hooks=[note_result]), effects=["pay"])
+    pipeline = Pipeline([Step("agent", step, timeout_s=3600)])
     assert (await wrap(pipeline, prices=PRICES).run(Task("Work."))).output == "Done."
     assert last_results(provider) == ["paid with 0 released"]
     assert actions[1] in released
+    assert statuses == ["success"]  # the cancellation of the first attempt is not a tool error
 
 
 # --- interrupts and effects ------------------------------------------------------------------------------------------------------
@@ -592,6 +612,21 @@ async def test_approval_of_repeated_ids_is_rejected(provider: Provider) -> None:
     assert actions == []
 
 
+async def test_retry_sees_the_effect_of_a_tool(provider: Provider) -> None:
+    @tool
+    async def book(hotel: str) -> str:
+        """Book a room."""
+        await current_step().once(f"book {hotel}", actions.append, hotel)
+        return f"booked {hotel}"
+
+    provider.scripts["main"] = [calls("book", hotel="Adler"), DONE]
+    provider.faults[3] = Says("Booked the Adler.")
+    model = provider.bedrock()
+    result = await run(strands(lambda: agent_of(model, book)), check=reject_once())
+    assert (result.output, actions) == ("Booked the Adler.", ["Adler"])
+    assert "booked Adler" in json.dumps(provider.requests[2])
+
+
 # --- other agents ----------------------------------------------------------------------------------------------------------------
 
 
@@ -673,9 +708,12 @@ async def test_agent_instance_is_rejected(provider: Provider) -> None:
 async def test_unsupported_agents_fail_before_any_call(provider: Provider, tmp_path: Path) -> None:
     model = provider.bedrock()
     shared = agent_of(model, role="helper")
+    summarizing = ModelInfo(capabilities=ModelCapabilities(server_side_summary=True))
     factories: dict[str, Any] = {
         "session_manager": lambda: agent_of(model, session_manager=FileSessionManager("one", str(tmp_path))),
         "background_tasks": lambda: agent_of(model, background_tasks=True),
+        "memory_manager": lambda: agent_of(model, memory_manager={"stores": []}),
+        "server-side summaries": lambda: agent_of(provider.openai(model_info=summarizing), context_manager="auto"),
         "checkpointing": lambda: agent_of(model, checkpointing=True),
         "ModelRouter": lambda: agent_of(ModelRouter([model])),
         'context_manager="auto"': lambda: agent_of(model, conversation_manager=SummarizingConversationManager()),
