@@ -430,6 +430,9 @@ class Conversation:
                     is_sub_agent=call.sub_agent is not None,
                     uses_state=call.uses_state,
                 )
+        except asyncio.CancelledError:
+            self.state.is_abandoned = True
+            raise
         except ToolInterrupted as stop:
             raise InterruptException(Interrupt(**json.loads(str(stop)))) from None
         except ToolFailed as failure:

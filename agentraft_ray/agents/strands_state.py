@@ -35,6 +35,7 @@ class ConversationState:
     Attributes:
         cancels: The arguments of each call of `agent.cancel`.
         helpers: The positions in `team` of the agents that tools have invoked by hand. Their conversations are part of the state.
+        is_abandoned: Whether the invocation was cancelled. Strands then edits the conversation while an effect may still be running.
     """
 
     is_mutable = False  # `AgentRun` would serialize all tools, including those that cannot reach the state
@@ -42,6 +43,7 @@ class ConversationState:
     def __init__(self, agent: Agent, invocation_state: dict[str, Any], values: AgentState, team: list[Agent]) -> None:
         self.cancels: list[dict[str, Any]] = []
         self.helpers: set[int] = set()
+        self.is_abandoned = False
         self._agent = agent
         self._live = invocation_state
         self._values = values
@@ -63,11 +65,9 @@ class ConversationState:
 
     def capture(self) -> bytes | None:
         """Return a snapshot, or None if nothing changed since `mark`. Raises NonRetryableError if a change cannot be restored."""
-        (messages, tool_names), (before, objects_before) = self._untouchable, self._before
-        if len(messages) != len(self._agent.messages) or not all(map(operator.is_, messages, self._agent.messages)):
-            raise NonRetryableError("A tool changed agent.messages, which cannot be restored on replay. Edit the conversation in a hook.")
-        if tool_names != self._tool_names():
-            raise NonRetryableError("A tool added or removed tools, which cannot be restored on replay. Change the tools in a hook.")
+        if not self.is_abandoned:
+            self._check_untouched()
+        before, objects_before = self._before
         snapshot, objects = self._snapshot()
         for key, value in objects.items():
             if objects_before.get(key, _MISSING) is not value:
@@ -94,6 +94,13 @@ class ConversationState:
             _restore_agent(self._team[position], helper)
         for arguments in snapshot["cancels"][len(self.cancels) :]:
             self._agent.cancel(**arguments)
+
+    def _check_untouched(self) -> None:
+        messages, tool_names = self._untouchable
+        if len(messages) != len(self._agent.messages) or not all(map(operator.is_, messages, self._agent.messages)):
+            raise NonRetryableError("A tool changed agent.messages, which cannot be restored on replay. Edit the conversation in a hook.")
+        if tool_names != self._tool_names():
+            raise NonRetryableError("A tool added or removed tools, which cannot be restored on replay. Change the tools in a hook.")
 
     def _snapshot(self) -> tuple[bytes, dict[str, Any]]:
         self._collect_values()

@@ -15,7 +15,14 @@ from mcp import StdioServerParameters, stdio_client
 from pydantic import BaseModel
 from strands import Agent, ToolContext, tool
 from strands.agent.conversation_manager import SlidingWindowConversationManager, SummarizingConversationManager
-from strands.hooks import AfterToolCallEvent, BeforeInvocationEvent, BeforeModelCallEvent, BeforeToolCallEvent, BeforeToolsEvent
+from strands.hooks import (
+    AfterInvocationEvent,
+    AfterToolCallEvent,
+    BeforeInvocationEvent,
+    BeforeModelCallEvent,
+    BeforeToolCallEvent,
+    BeforeToolsEvent,
+)
 from strands.models import BedrockModel, ModelCapabilities, ModelInfo
 from strands.models.routing import ModelRouter
 from strands.multiagent import GraphBuilder, Swarm
@@ -495,13 +502,14 @@ async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) ->
 
 
 async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider) -> None:
-    is_retrying, released, statuses = asyncio.Event(), [], []
+    is_retrying, has_unwound, released, statuses = asyncio.Event(), asyncio.Event(), [], []
 
     @tool
     async def pay() -> str:
         """Outlast the attempt."""
         current_step().host.expire()
         await is_retrying.wait()
+        await has_unwound.wait()
         return f"paid with {len(released)} released"
 
     class Tools(ToolProvider):
@@ -522,7 +530,10 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
     def note_result(event: AfterToolCallEvent) -> None:
         statuses.append(event.result["status"])
 
-    step = strands(lambda: agent_of(model, Tools(), hooks=[note_result]), effects=["pay"])
+    def note_end(_: AfterInvocationEvent) -> None:
+        has_unwound.set()
+
+    step = strands(lambda: agent_of(model, Tools(), hooks=[note_result, note_end]), effects=["pay"])
     pipeline = Pipeline([Step("agent", step, timeout_s=3600)])
     assert (await wrap(pipeline, prices=PRICES).run(Task("Work."))).output == "Done."
     assert last_results(provider) == ["paid with 0 released"]
