@@ -24,10 +24,10 @@ from langchain.agents.middleware import (
     PIIMiddleware,
     wrap_tool_call,
 )
-from langchain.agents.structured_output import ToolStrategy
+from langchain.agents.structured_output import ProviderStrategy, ToolStrategy
 from langchain.tools import ToolRuntime
 from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
-from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, ToolMessage
 from langchain_core.tools import ToolException, tool
 from langchain_openai import ChatOpenAI
 from langgraph.cache.memory import InMemoryCache
@@ -364,6 +364,28 @@ class Lake(BaseModel):
 async def test_structured_response_keeps_its_class(provider: Provider) -> None:
     agent = create_agent(provider.model("main", calls("Lake", {"depth": 3})), response_format=ToolStrategy(River | Lake))
     assert (await check_exact(langgraph(agent))).output == Lake(depth=3)
+
+
+async def test_cut_off_structured_response_is_charged(provider: Provider) -> None:
+    provider.faults[1] = Reply(text='{"na', stop="length")
+    agent = create_agent(provider.model("main", Reply(text='{"name": "Saône"}')), response_format=ProviderStrategy(River))
+    result = await run(langgraph(agent))
+    assert (result.output, result.cost.tokens) == (River(name="Saône"), 2 * TOKENS)
+
+
+async def test_handoff(provider: Provider) -> None:
+    @tool
+    def transfer(runtime: ToolRuntime) -> Command[Any]:
+        """Transfer to billing."""
+        actions.append("transfer")
+        messages = [*runtime.state["messages"], ToolMessage("ok", tool_call_id=runtime.tool_call_id)]
+        return Command(goto="billing", graph=Command.PARENT, update={"messages": messages})
+
+    desk = create_agent(provider.model("main", calls("transfer", {})), [transfer])
+    billing = create_agent(provider.model("billing", DONE, calls("refund", {"amount": 1}), DONE), [refund], middleware=[reviewed()])
+    graph = StateGraph(MessagesState).add_node("desk", desk).add_node("billing", billing).add_edge(START, "desk").compile()
+    assert ((await run(langgraph(graph), "yes")).output, actions) == ("Done.", ["transfer", 1])
+    assert provider.requests[2:] == [["Work.", None, "ok", None, "receipt 1"]]
 
 
 async def test_file_input(provider: Provider) -> None:
