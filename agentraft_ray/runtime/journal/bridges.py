@@ -7,12 +7,15 @@ import concurrent.futures
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol, TypeVar
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray.blocking import is_async
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.run import EFFECT_GRACE_S
 from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
+from agentraft_ray.runtime.sanitize import described
 
 __all__ = ["AttemptOver", "Bridge", "HostLoop", "Threads", "run_blocking"]
 
@@ -38,6 +41,9 @@ class HostLoop:
 
     Args:
         has_thread: Whether the step occupies a thread slot. Its calls then share that slot, because the step only waits for them.
+
+    Attributes:
+        is_closed: Whether the remaining work of the step has been cancelled.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, threads: Threads, ctx: StepContext, *, has_thread: bool) -> None:
@@ -45,7 +51,7 @@ class HostLoop:
         self.threads = threads
         self.ctx = ctx
         self.has_thread = has_thread
-        self._is_closed = False
+        self.is_closed = False
         self._submitted: set[concurrent.futures.Future[Any]] = set()
         self._detached: set[asyncio.Task[Any]] = set()
 
@@ -61,7 +67,7 @@ class HostLoop:
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` on the host's event loop from another thread. Raises AttemptOver if the host no longer serves this step."""
-        if self._is_closed or self.loop.is_closed():
+        if self.is_closed or self.loop.is_closed():
             work.close()
             raise AttemptOver
         done = asyncio.run_coroutine_threadsafe(work, self.loop)
@@ -84,7 +90,7 @@ class HostLoop:
             self._cancel()
 
     def _cancel(self) -> None:
-        self._is_closed = True
+        self.is_closed = True
         for done in list(self._submitted):
             done.cancel()
         for task in list(self._detached):
@@ -95,6 +101,31 @@ class HostLoop:
         self._detached.discard(task)
         if not task.cancelled():
             task.exception()  # its caller may have been cancelled
+
+
+_slot_holder: ContextVar[HostLoop | None] = ContextVar("agentraft_slot_holder", default=None)
+"""Set inside a call that occupies a thread slot. Its inner calls share that slot: waiting for another one could deadlock."""
+
+
+class _ThreadResult(NamedTuple):
+    """The result or exception of a function that ran in another thread. Futures would convert or reject some exceptions."""
+
+    output: Any
+    error: BaseException | None = None
+
+    @classmethod
+    def of(cls, fn: Callable[[], Any]) -> _ThreadResult:
+        try:
+            return cls(fn())
+        except BaseException as error:  # noqa: BLE001 - `unwrap` raises it
+            return cls(None, error)
+
+    def unwrap(self) -> Any:
+        if isinstance(self.error, SystemExit | KeyboardInterrupt | StopIteration):  # these cannot pass through an event loop
+            raise RuntimeError(f"the function raised {described(self.error)}") from self.error  # noqa: TRY004 - not a type check
+        if self.error is not None:
+            raise self.error
+        return self.output
 
 
 class Bridge:
@@ -128,15 +159,35 @@ class Bridge:
 
     async def _in_thread(self, fn: Callable[[], Any]) -> Any:
         host = self._host
-        if host.has_thread or asyncio.get_running_loop() is not host.loop:
-            return await asyncio.wrap_future(host.threads.beside(fn))
+        if host.has_thread or _slot_holder.get() is host or asyncio.get_running_loop() is not host.loop:
+            return (await self._wait(host.threads.beside(partial(_ThreadResult.of, fn)))).unwrap()
+
+        def in_slot(_: StepContext) -> _ThreadResult:
+            _slot_holder.set(host)
+            return _ThreadResult.of(fn)
+
         await host.threads.take_room()
-        return await host.threads.call(lambda _: fn(), host.ctx)
+        return (await host.threads.call(in_slot, host.ctx)).unwrap()
+
+    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
+        return await asyncio.wrap_future(done)
 
 
 class _OtherLoopBridge(Bridge):
+    _shielded: asyncio.Task[Any] | None = None
+
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
-        return await asyncio.wrap_future(self._host.submit(work))
+        return await self._wait(self._host.submit(work))
+
+    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
+        task = self._shielded = self._host.detach(work)
+        return await asyncio.shield(task)
+
+    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
+        """`asyncio.run` cancels all tasks when it ends. Shielded work ignores that while it waits for a thread, which cannot be stopped."""
+        if asyncio.current_task() is not self._shielded:
+            return await super()._wait(done)
+        return await DeferredCancellation(lambda: self._host.is_closed).wait(asyncio.wrap_future(done))
 
     def soon(self, callback: Callable[[], object]) -> None:
         if not self._host.loop.is_closed():
@@ -156,7 +207,10 @@ class _ThreadBridge(_OtherLoopBridge):
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
         until = None if timeout_s is None else time.monotonic() + timeout_s
-        output = fn() if until is None or is_async(fn) else _result(self._host.threads.beside(fn), until)
+        if until is None or is_async(fn):
+            output = fn()
+        else:
+            output = _result(self._host.threads.beside(partial(_ThreadResult.of, fn)), until).unwrap()
         return _result(self._host.submit(_awaited(output)), until) if inspect.isawaitable(output) else output
 
 
