@@ -135,6 +135,7 @@ class Bridge:
 
     def __init__(self, host: HostLoop) -> None:
         self._host = host
+        self._shielded: asyncio.Task[Any] | None = None
 
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the host's event loop and return its result."""
@@ -147,7 +148,8 @@ class Bridge:
     async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
         """Return the result of `work`, which continues if the caller is cancelled. Unless `may_leave()`, the caller still waits for it."""
         cancellation = DeferredCancellation(may_leave)
-        result = await cancellation.wait(self._host.detach(work))
+        task = self._shielded = self._host.detach(work)
+        result = await cancellation.wait(task)
         cancellation.pass_on()
         return result
 
@@ -174,14 +176,8 @@ class Bridge:
 
 
 class _OtherLoopBridge(Bridge):
-    _shielded: asyncio.Task[Any] | None = None
-
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         return await self._wait(self._host.submit(work))
-
-    async def shielded(self, work: Coroutine[Any, Any, T]) -> T:
-        task = self._shielded = self._host.detach(work)
-        return await asyncio.shield(task)
 
     async def _wait(self, done: concurrent.futures.Future[T]) -> T:
         """`asyncio.run` cancels all tasks when it ends. Shielded work ignores that while it waits for a thread, which cannot be stopped."""
