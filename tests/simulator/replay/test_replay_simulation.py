@@ -24,6 +24,9 @@ CAUGHT_BY = {
     "rewind_splits_a_turn": 43,
     "approved_call_is_no_effect": 57,
     "overtaken_outcome_keeps_its_position": 59,
+    "skipped_effect_unnoticed": 66,
+    "keyed_effect_changes_its_key": 73,
+    "effect_cancelled_with_its_caller": 172,
     "outage_discards_handled_failures": 173,
     "inner_cause_is_replayed": 866,
 }
