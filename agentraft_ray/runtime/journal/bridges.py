@@ -149,7 +149,7 @@ class Bridge:
         """Return the result of `work`, which continues if the caller is cancelled. Unless `may_leave()`, the caller still waits for it."""
         cancellation = DeferredCancellation(may_leave)
         task = self._shielded = self._host.detach(work)
-        result = await cancellation.wait(task)
+        result: T = await cancellation.wait(task)
         cancellation.pass_on()
         return result
 
