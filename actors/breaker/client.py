@@ -36,7 +36,7 @@ from agentraft_ray.providers.rate_limiter import Outcome
 __all__ = ["ClusterBreakers", "ClusterGuard", "CoordinatorBreakers"]
 
 
-class Scope:
+class ScopeReplica:
     """One scope as this coordinator sees it. `generation` is the actor's latest one; permits of other generations are void.
 
     `open_until_s` is None while the scope is closed. `successes` = those since the last failure here; more than a window of them never
@@ -96,7 +96,7 @@ class CoordinatorBreakers:
         self._client = client
         self._wake = wake
         self._policy_bytes = encode(policy)
-        self._scopes: dict[str, Scope] = {}
+        self._scopes: dict[str, ScopeReplica] = {}
         self._open: set[str] = set()
         self._local = ScopedBreakers(policy)  # the same rules over what was seen here alone
         self._first_generation = self._local.first_generation
@@ -291,7 +291,7 @@ class CoordinatorBreakers:
 
     # --- inside ------------------------------------------------------------------------------------------------------------
 
-    def _denied(self, found: Scope, command: AcquirePermit, now_s: float) -> PermitDenied:
+    def _denied(self, found: ScopeReplica, command: AcquirePermit, now_s: float) -> PermitDenied:
         """Until the cooldown ends; after it, all but the probe ask again soon, because the scope may close at any moment."""
         until_s = self._open_until_s(found, now_s)
         if now_s < until_s:
@@ -302,7 +302,7 @@ class CoordinatorBreakers:
         """Spread out by a hash of the attempt's id, so that parked runs do not all come back in one moment."""
         return now_s + self.timings.retry_s * (1.0 + zlib.crc32(command.attempt_id.encode()) / 2**32)
 
-    def _open_until_s(self, found: Scope, now_s: float) -> float:
+    def _open_until_s(self, found: ScopeReplica, now_s: float) -> float:
         if found.open_until_s is None:
             return now_s
         longest_s = max(self.policy.cooldown_s, found.open_s_max)
@@ -310,7 +310,7 @@ class CoordinatorBreakers:
             found.open_until_s = found.ask_at_s = now_s + longest_s
         return found.open_until_s
 
-    def _fail(self, found: Scope, failed: LocalPermit, now_s: float) -> None:
+    def _fail(self, found: ScopeReplica, failed: LocalPermit, now_s: float) -> None:
         found.is_healthy = False
         found.queue_successes()
         found.outcomes.append((failed.attempt_id, failed.run_id, True))
@@ -323,7 +323,7 @@ class CoordinatorBreakers:
         found.successes.clear()
         self._hurry()
 
-    def _opens_here(self, found: Scope, failed: LocalPermit, now_s: float) -> bool:
+    def _opens_here(self, found: ScopeReplica, failed: LocalPermit, now_s: float) -> bool:
         """Count a failure, and the successes before it, in the local breaker; whether that opens the scope."""
         scope, generation = failed.scope, found.generation
         self._local.adopt(scope, ScopeStatus(generation, BreakerState.CLOSED, now_s), now_s)  # it may have forgotten the scope
@@ -331,7 +331,7 @@ class CoordinatorBreakers:
             self._local.observe(scope, generation, permit.attempt_id, permit.run_id, False, now_s)
         return self._local.observe(scope, generation, failed.attempt_id, failed.run_id, True, now_s) is BreakerState.OPEN
 
-    def _adopt(self, word: ScopeWord, version: int, now_s: float) -> Scope | None:
+    def _adopt(self, word: ScopeWord, version: int, now_s: float) -> ScopeReplica | None:
         """Apply the actor's state, unless it is older than the last one, or does not know yet why the scope was opened here."""
         is_closed = word.state is BreakerState.CLOSED
         found = self._scopes.get(word.scope)
@@ -361,17 +361,17 @@ class CoordinatorBreakers:
         self._open.add(word.scope)
         return found
 
-    def _meet(self, scope: str) -> Scope:
+    def _meet(self, scope: str) -> ScopeReplica:
         if len(self._scopes) >= self.policy.scopes_max:
             quiet = (name for name, found in self._scopes.items() if found.open_until_s is None and not found.is_dirty)
             gone = next(quiet, next(iter(self._scopes)))
             del self._scopes[gone]
             self._dirty.pop(gone, None)
             self._open.discard(gone)
-        made = self._scopes[scope] = Scope(self._first_generation, self.policy.window)
+        made = self._scopes[scope] = ScopeReplica(self._first_generation, self.policy.window)
         return made
 
-    def _mark(self, scope: str, found: Scope, now_s: float) -> None:
+    def _mark(self, scope: str, found: ScopeReplica, now_s: float) -> None:
         found.is_dirty = True
         self._dirty[scope] = None
         if self._dirty_since_s is None:

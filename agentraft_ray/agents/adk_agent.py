@@ -18,7 +18,7 @@ from pydantic import BaseModel
 
 from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
-from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -89,7 +89,7 @@ async def _last_response(runner: InMemoryRunner, message: types.Content, config:
 class _StepPlugin(BasePlugin):  # type: ignore[misc]
     """Charges model calls, and stops the agents when the attempt has failed."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: AgentAttempt) -> None:
         super().__init__(name="agentraft")
         self._attempt = attempt
         self._requests: dict[tuple[str, ...], ModelCall] = {}  # without a response yet, and so without a cost

@@ -19,14 +19,14 @@ from crewai.utilities.i18n import I18N_DEFAULT
 
 from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["crewai"]
 
 _FORCED_ANSWER = I18N_DEFAULT.errors("force_final_answer")  # the message that CrewAI sends at an agent's iteration limit
 _FLUSH_TIMEOUT_S = 60.0
-_attempt: ContextVar[Attempt | None] = ContextVar("agentraft_crewai_attempt", default=None)
+_attempt: ContextVar[AgentAttempt | None] = ContextVar("agentraft_crewai_attempt", default=None)
 
 
 def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> StepFunction:
@@ -74,7 +74,7 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
     return step_function(run, f"the crew {crew.name!r}", crew.tasks[-1].output_pydantic or str)
 
 
-def _wait_for_handlers(attempt: Attempt) -> None:
+def _wait_for_handlers(attempt: AgentAttempt) -> None:
     """Wait until the calls so far have been charged. The event bus runs handlers in other threads."""
     if not crewai_event_bus.flush(_FLUSH_TIMEOUT_S):
         attempt.fail(TimeoutError(f"CrewAI's event handlers did not finish within {_FLUSH_TIMEOUT_S:g} s, so costs may be missing."))

@@ -29,7 +29,7 @@ from agentraft_ray.agents.adapter import describe_rejection, step_function
 from agentraft_ray.agents.agent_run import AgentRun, describe_effects
 from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
 from agentraft_ray.agents.langgraph_hooks import install_hooks
-from agentraft_ray.agents.langgraph_interrupts import Refusal
+from agentraft_ray.agents.langgraph_interrupts import NegativeAnswer
 from agentraft_ray.agents.langgraph_run import Frame, GraphRun, setting
 from agentraft_ray.agents.langgraph_values import with_stable_ids
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
@@ -188,7 +188,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
         return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
     found = classes_within(graph.builder.output_schema, {})[0]
     classes = [kind for kind in found if not is_typed_dict(kind) and kind is not graph.builder.output_schema]
-    return Union[(Any, BaseMessage, TextAccessor, Refusal, *classes)]
+    return Union[(Any, BaseMessage, TextAccessor, NegativeAnswer, *classes)]
 
 
 def _has_context_class(graph: _Graph) -> bool:

@@ -28,7 +28,7 @@ from agentraft_ray.runtime.journal.call import CallSpec
 from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
 from agentraft_ray.runtime.journal.scopes import Scope
 
-__all__ = ["Refusal", "ask", "invalid_answers_escaping", "with_interrupts"]
+__all__ = ["NegativeAnswer", "ask", "invalid_answers_escaping", "with_interrupts"]
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ _REFUSAL = re.compile(
 )
 
 
-class Refusal(str):
+class NegativeAnswer(str):
     """An answer such as "no" or "cancel". It equals its text and is falsy, so it works in both kinds of conditions."""
 
     __slots__ = ()
@@ -168,8 +168,8 @@ def _untyped(answer: str) -> Any:
         return _BOOLEANS[answer.strip().lower()]
     with contextlib.suppress(ValueError):
         if not isinstance(value := json.loads(answer), (int, float)):
-            return Refusal(value) if isinstance(value, str) and _REFUSAL.match(value) else value
-    return Refusal(answer) if _REFUSAL.match(answer) else answer
+            return NegativeAnswer(value) if isinstance(value, str) and _REFUSAL.match(value) else value
+    return NegativeAnswer(answer) if _REFUSAL.match(answer) else answer
 
 
 class _SchemaForm(AnswerForm):

@@ -27,7 +27,7 @@ from llama_index.core.workflow import InputRequiredEvent, StopEvent, Workflow
 
 from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -91,7 +91,7 @@ def _start_fields(ctx: StepContext, message: str, prompt: Prompt) -> dict[str, A
     return fields
 
 
-async def _result(handler: Any, attempt: Attempt) -> Any:
+async def _result(handler: Any, attempt: AgentAttempt) -> Any:
     try:
         async for event in handler.stream_events():
             if isinstance(event, InputRequiredEvent):
@@ -106,7 +106,7 @@ async def _result(handler: Any, attempt: Attempt) -> Any:
 class _Meter:
     """The model calls of one attempt."""
 
-    attempt: Attempt
+    attempt: AgentAttempt
     calls: dict[str, ModelCall] = field(default_factory=dict)  # by span
     last_raw: Any = None
 

@@ -18,7 +18,7 @@ from agents.run import DEFAULT_MAX_TURNS
 
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.agents.agent_run import AgentRun
-from agentraft_ray.agents.openai_run import Run, StepSettings, check_agent, check_options, handoff_target, install_runner
+from agentraft_ray.agents.openai_run import SdkRun, StepSettings, check_agent, check_options, handoff_target, install_runner
 from agentraft_ray.agents.openai_tools import awaited
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState
@@ -93,7 +93,7 @@ def openai_agents(
         journal = AgentRun(ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable)
         own_config = replace(config, group_id=config.group_id or ctx.run_id)  # also keeps the prompt cache key stable on replay
         live_trace = own_config if not config.tracing_disabled and await _is_replay(journal) else None
-        run = Run(journal, state.value, StepSettings(frozenset(effects), default_config, live_trace))
+        run = SdkRun(journal, state.value, StepSettings(frozenset(effects), default_config, live_trace))
         response_id = previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
         chaining = {"previous_response_id": response_id, "auto_previous_response_id": auto_previous_response_id}
         return await _final_output(run, agent, _input(prompt(ctx)), {**options, **chaining, "run_config": own_config}, on_stream)
@@ -101,7 +101,9 @@ def openai_agents(
     return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns)
 
 
-async def _final_output(run: Run, agent: Agent[Any], items: Any, options: dict[str, Any], on_stream: Callable[..., object] | None) -> Any:
+async def _final_output(
+    run: SdkRun, agent: Agent[Any], items: Any, options: dict[str, Any], on_stream: Callable[..., object] | None
+) -> Any:
     """Run an agent to its end, resuming it after each round of approvals."""
     runner = install_runner()
 

@@ -20,7 +20,7 @@ from openai.types.responses import Response, ResponseCompletedEvent
 from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 
-__all__ = ["JournaledModel", "JournaledProvider", "Request"]
+__all__ = ["JournaledProvider", "JournaledSdkModel", "Request"]
 
 Request = Callable[[Any, ModelTracing], Awaitable[dict[str, Any]]]
 """Sends the given input items to a model and returns the response as plain data."""
@@ -106,11 +106,11 @@ def _observed(model: Model) -> Any:
     return view
 
 
-class JournaledModel(Model):  # type: ignore[misc]
+class JournaledSdkModel(Model):  # type: ignore[misc]
     """A model whose responses pass through the journal of one agent run."""
 
     def __init__(self, model: Model, journal: _Journal) -> None:
-        self._model: Model = model._model if isinstance(model, JournaledModel) else model
+        self._model: Model = model._model if isinstance(model, JournaledSdkModel) else model
         self._journal = journal
         self._name = str(getattr(self._model, "model", type(self._model).__name__))
         for name in ("get_default_model_settings", "get_retry_advice", "_get_request_settings", "_cleanup_on_run_end"):
@@ -214,7 +214,7 @@ class JournaledProvider(ModelProvider):  # type: ignore[misc]
 
     def get_model(self, model_name: str | None) -> Model:
         """See `ModelProvider.get_model`."""
-        return JournaledModel(self._provider.get_model(model_name), self._journal)
+        return JournaledSdkModel(self._provider.get_model(model_name), self._journal)
 
 
 def _dump(value: Any, exclude: set[str] | None = None) -> dict[str, Any]:

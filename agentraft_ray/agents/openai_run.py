@@ -26,13 +26,13 @@ from agents.tracing.scope import Scope as TraceScope
 
 from agentraft_ray.agents.adapter import AgentUnfinished, running_step
 from agentraft_ray.agents.agent_run import AgentRun, Turn
-from agentraft_ray.agents.openai_model import JournaledModel, JournaledProvider, Request
+from agentraft_ray.agents.openai_model import JournaledProvider, JournaledSdkModel, Request
 from agentraft_ray.agents.openai_tools import JournaledTool, ToolCall, awaited, dump_value, load_value
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.runtime.journal.failures import explicit_causes, is_final
 
-__all__ = ["Run", "StepSettings", "check_agent", "check_options", "handoff_target", "install_runner"]
+__all__ = ["SdkRun", "StepSettings", "check_agent", "check_options", "handoff_target", "install_runner"]
 
 _HOSTED_TOOLS = (
     agents.CodeInterpreterTool,
@@ -44,7 +44,7 @@ _HOSTED_TOOLS = (
 )
 _ORIGINAL, _OWNER = "_agentraft_original", "_agentraft_run"  # attributes of journaled copies
 
-_current: ContextVar[Run | None] = ContextVar("agentraft_openai_run", default=None)
+_current: ContextVar[SdkRun | None] = ContextVar("agentraft_openai_run", default=None)
 _installing = threading.Lock()
 
 
@@ -143,7 +143,7 @@ class _Hint:
         return self.position
 
 
-class Run:
+class SdkRun:
     """One run of the SDK's runner, across its handoffs and approvals. It works on journaled copies of the user's objects.
 
     Attributes:
@@ -163,12 +163,12 @@ class Run:
         self._is_retrying = False  # the latest model call has failed, so the next one belongs to the same turn
         self._hints: list[_Hint] = []
 
-    def nested(self, agent: Agent[Any], context: Any) -> Run:
+    def nested(self, agent: Agent[Any], context: Any) -> SdkRun:
         """Return the run of an agent that a tool, guardrail or hook of this run starts."""
         value = context.context if isinstance(context, agents.RunContextWrapper) else context
         if value is None or value is self.context:
-            return Run(self.journal.nested(agent.name), self.context, self._settings)
-        return Run(self.journal.nested(agent.name, AgentState(value, "context", lambda: value)), value, self._settings)
+            return SdkRun(self.journal.nested(agent.name), self.context, self._settings)
+        return SdkRun(self.journal.nested(agent.name, AgentState(value, "context", lambda: value)), value, self._settings)
 
     @contextlib.contextmanager
     def entered(self, agent: Agent[Any], options: dict[str, Any]) -> Iterator[tuple[Agent[Any], dict[str, Any]]]:
@@ -287,7 +287,7 @@ class Run:
         vars(made).update({_ORIGINAL: agent, _OWNER: self, "get_system_prompt": agent.get_system_prompt})
         made.tools = [self._tool(tool) for tool in agent.tools]
         made.handoffs = [self._agent(one) if isinstance(one, Agent) else self._handoff(one) for one in agent.handoffs]
-        made.model = JournaledModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
+        made.model = JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
         made.hooks = self._hooks(agent.hooks, AgentHooksBase)
         made.input_guardrails = [self._guardrail(one) for one in agent.input_guardrails]
         made.output_guardrails = [self._guardrail(one) for one in agent.output_guardrails]
@@ -357,7 +357,7 @@ class Run:
     def _config(self, config: RunConfig) -> RunConfig:
         made = replace(
             config,
-            model=JournaledModel(config.model, self) if isinstance(config.model, Model) else config.model,
+            model=JournaledSdkModel(config.model, self) if isinstance(config.model, Model) else config.model,
             model_provider=JournaledProvider(config.model_provider, self),
             input_guardrails=[self._guardrail(one) for one in config.input_guardrails or ()],
             output_guardrails=[self._guardrail(one) for one in config.output_guardrails or ()],
@@ -397,7 +397,7 @@ class _Runner(AgentRunner):  # type: ignore[misc]
         return super().run_sync(starting_agent, input, **options)  # calls `self.run`
 
 
-def _enclosing() -> Run | None:
+def _enclosing() -> SdkRun | None:
     run = _current.get()
     return run if run is not None and run.journal.ctx is running_step() else None  # a child run inherits its parent's context
 
@@ -407,7 +407,7 @@ def _enter_nested(stack: contextlib.ExitStack, agent: Agent[Any], items: Any, op
     parent = _enclosing()
     if parent is None:
         return agent, options
-    run: Run | None = (
+    run: SdkRun | None = (
         getattr(items._starting_agent, _OWNER, None) if isinstance(items, RunState) else parent.nested(agent, options.get("context"))
     )
     if run is None or run.journal.ctx is not parent.journal.ctx:

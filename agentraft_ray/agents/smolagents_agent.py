@@ -18,7 +18,7 @@ from smolagents import AgentImage, AgentText, LocalPythonExecutor, MultiStepAgen
 
 from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import Attempt, ModelCall, attempt_of
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["smolagents"]
@@ -63,7 +63,7 @@ def smolagents(
     return step_function(run, "an agent of smolagents")
 
 
-def _instrumented(original: MultiStepAgent, attempt: Attempt) -> MultiStepAgent:
+def _instrumented(original: MultiStepAgent, attempt: AgentAttempt) -> MultiStepAgent:
     def out_of_steps(*_: Any, **__: Any) -> NoReturn:
         raise attempt.fail(AgentUnfinished(f"The agent {original.name or type(original).__name__!r} reached its step limit (max_steps)."))
 
@@ -91,7 +91,7 @@ def _with_context(original: LocalPythonExecutor) -> LocalPythonExecutor:
     return executor
 
 
-def _metered(model: Any, attempt: Attempt) -> Any:
+def _metered(model: Any, attempt: AgentAttempt) -> Any:
     def generate(*args: Any, **kwargs: Any) -> Any:
         attempt.check()
         call = _call_of(model)

@@ -34,7 +34,7 @@ from strands.types.exceptions import ContextWindowOverflowException, EventLoopEx
 from agentraft_ray.agents.adapter import running_step, step_function
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState, takes_context
-from agentraft_ray.agents.strands_conversation import Conversation, Settings, Team
+from agentraft_ray.agents.strands_conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents.strands_models import was_blocked
 from agentraft_ray.errors import InvalidPipeline, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -107,7 +107,7 @@ def strands(
             raise InvalidPipeline(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
     factory: Callable[..., Any] = make_agent
     needs_context = takes_context(factory, "make_agent")
-    settings = Settings(frozenset(effects), frozenset(repeatable), dict(answers or {}), has_limits=bool(limits))
+    settings = StrandsSettings(frozenset(effects), frozenset(repeatable), dict(answers or {}), has_limits=bool(limits))
     with _installing:
         _install()
 

@@ -30,7 +30,7 @@ from agentraft_ray.agents.strands_state import ConversationState, own_values
 from agentraft_ray.errors import AgentRaftError, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["Conversation", "Settings", "Team"]
+__all__ = ["Conversation", "StrandsSettings", "Team"]
 
 _FIRST, _LAST = HookOrder.SDK_FIRST - 1_000, HookOrder.SDK_LAST + 1_000
 _STACK_RESERVE = 80  # frames for a model call and its record
@@ -41,7 +41,7 @@ _Next = Callable[[Any], AsyncIterator[Any]]
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class StrandsSettings:
     """The options of `strands` that apply to every agent of the step."""
 
     effects: frozenset[str]
@@ -124,7 +124,7 @@ class Team:
     leader: Agent
     values: AgentState
 
-    def __init__(self, ctx: StepContext, settings: Settings) -> None:
+    def __init__(self, ctx: StepContext, settings: StrandsSettings) -> None:
         if ctx.host is None:
             raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
         self.ctx = ctx

@@ -205,13 +205,13 @@ class RunningStep:
         return StepJournal(execution, root, replay, self._runner.children, restriction)
 
     def suspend(self) -> None:
-        """See `Owner`."""
+        """See `HostedAttempt`."""
         if self._host is not None:
             self._host.stop(self)
 
     @contextmanager
     def clock_stopped(self) -> Iterator[None]:
-        """See `Owner`."""
+        """See `HostedAttempt`."""
         count, since = self._stops
         self._stops = (count + 1, since if count else time.perf_counter())
         try:

@@ -11,7 +11,7 @@ import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Report, check_agent, generate_agents
+from agentraft_ray.testing.adapter_conformance import AgentSpec, ConformanceReport, check_agent, generate_agents
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 
@@ -30,7 +30,7 @@ def check_framework(framework: str, specs: list[AgentSpec], arguments: argparse.
     """Print the report for one framework, and return whether all agents passed."""
     if not arguments.only:
         logging.disable(logging.ERROR)  # Every injected timeout and failing tool is logged.
-    driver, total = driver_for(framework), Report()
+    driver, total = driver_for(framework), ConformanceReport()
     gc.freeze()  # Otherwise every full collection walks through the framework's modules.
     gc.set_threshold(10_000)
     started = time.process_time()

@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import Coordinator, ErrorType, Pipeline, Step, Task, VerificationResult, VerifyInput, wrap
 from agentraft_ray.testing import check_replay
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Call, Kit
+from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
@@ -24,7 +24,7 @@ class ScriptedKit(Kit):
     """An agent whose model passes the prompt to each of `tools` in turn, and then answers with the last result."""
 
     def __init__(self, *tools: Any) -> None:
-        super().__init__(AgentSpec(tuple((Call(tool),) for tool in tools)), port=0)
+        super().__init__(AgentSpec(tuple((PlannedCall(tool),) for tool in tools)), port=0)
         self.script = tools
         self.requests: list[str] = []
         self.used: list[str] = []

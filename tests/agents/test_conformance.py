@@ -10,17 +10,17 @@ import pytest
 
 from agentraft_ray import StepContext
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import INTERRUPTIONS, AgentSpec, Call, Kit, State, check_agent, generate_agents
+from agentraft_ray.testing.adapter_conformance import INTERRUPTIONS, AgentSpec, Kit, PlannedCall, State, check_agent, generate_agents
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 SAMPLE_SIZE = 6
 
-INNER = ((Call("pay"), Call("delegate", turns=((Call("look_up"),),))),)
+INNER = ((PlannedCall("pay"), PlannedCall("delegate", turns=((PlannedCall("look_up"),),))),)
 EVERY_FEATURE = AgentSpec(
     (
-        (Call("note"), Call("fail"), Call("delegate", turns=INNER)),
-        (Call("refund"), Call("pay", granted=False), Call("send")),
-        (Call("confirm"), Call("reserve"), Call("send")),
+        (PlannedCall("note"), PlannedCall("fail"), PlannedCall("delegate", turns=INNER)),
+        (PlannedCall("refund"), PlannedCall("pay", granted=False), PlannedCall("send")),
+        (PlannedCall("confirm"), PlannedCall("reserve"), PlannedCall("send")),
     ),
     stateful=True,
     clock=True,
@@ -85,6 +85,6 @@ def faulty_step(kit: Kit, fault: str) -> StepFunction:
 )
 async def test_suite_detects_planted_fault(fault: str, tool: Any, problem: str) -> None:
     driver = SimpleNamespace(run_bare=driver_for("pydantic_ai").run_bare, step=lambda kit: faulty_step(kit, fault))
-    report = await check_agent(driver, AgentSpec(((Call(tool),),), ("crash",), stateful=tool == "note"))
+    report = await check_agent(driver, AgentSpec(((PlannedCall(tool),),), ("crash",), stateful=tool == "note"))
     with pytest.raises(AssertionError, match=problem):
         report.raise_for_failures()

@@ -12,15 +12,15 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Call, check_agent
+from agentraft_ray.testing.adapter_conformance import AgentSpec, PlannedCall, check_agent
 from tests.agents.drivers import FRAMEWORKS, driver_for
 
 pytestmark = pytest.mark.ray
 
 AGENT = AgentSpec(
     (
-        (Call("note"), Call("delegate", turns=((Call("pay"),),))),
-        (Call("fail"), Call("refund", granted=False), Call("send")),
+        (PlannedCall("note"), PlannedCall("delegate", turns=((PlannedCall("pay"),),))),
+        (PlannedCall("fail"), PlannedCall("refund", granted=False), PlannedCall("send")),
     ),
     interruptions=("429", "crash", "timeout", "question", "429", "question"),
     stateful=True,

@@ -24,7 +24,7 @@ from agentraft_ray.runtime.sanitize import described, misfit_verdict
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
-__all__ = ["Call", "CallSpec", "Outcome", "TrackedState"]
+__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState"]
 
 
 class TrackedState(Protocol):
@@ -64,7 +64,7 @@ class CallSpec:
     state: TrackedState | None = None
 
 
-class Outcome(NamedTuple):
+class CallOutcome(NamedTuple):
     """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the exception itself if it was just raised."""
 
     data: bytes
@@ -74,7 +74,7 @@ class Outcome(NamedTuple):
     cause: Exception | None = None
 
     @classmethod
-    def of(cls, record: CallRecorded) -> Outcome:
+    def of(cls, record: CallRecorded) -> CallOutcome:
         """Return the outcome in a record that includes its output."""
         assert record.output is not None
         assert record.output.data is not None
@@ -84,7 +84,7 @@ class Outcome(NamedTuple):
         return cls(record.output.data, record.error, record.state, outage, cause)
 
 
-class Call:
+class StepCall:
     """One call of a step. Subclasses change how a new outcome is produced.
 
     Args:
@@ -93,7 +93,7 @@ class Call:
     """
 
     def __init__(
-        self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, Outcome]]
+        self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, CallOutcome]]
     ) -> None:
         self.execution = execution
         self.bridge = bridge
@@ -118,7 +118,7 @@ class Call:
             siblings[scope.path] = outcome
         return self._unwrap(outcome)
 
-    async def produce(self) -> Outcome:
+    async def produce(self) -> CallOutcome:
         """Run the function, record its outcome, and return that outcome when it is due."""
         spec, backoff = self.spec, Backoff()
         while True:
@@ -142,7 +142,7 @@ class Call:
         """The time since the call was made."""
         return time.perf_counter() - self._began
 
-    async def attempt(self, fn: Callable[[], Any]) -> Outcome:
+    async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec = self.spec
         self.scope.restart()
@@ -150,7 +150,7 @@ class Call:
         try:
             with self.execution.running(self.scope):
                 output = await self.bridge.call(fn, spec.timeout_s)
-                outcome = Outcome(self.encode(output))
+                outcome = CallOutcome(self.encode(output))
                 if spec.verify is not None:
                     await self.bridge.on_host(_verify(spec.verify, spec, outcome.data, self.execution.host.ctx, self.execution.limits))
         except spec.passthrough:
@@ -176,16 +176,16 @@ class Call:
             )
         return data
 
-    def failed(self, error: Exception) -> Outcome:
+    def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome for an exception of the function."""
         name, outage = self.spec.name, self.execution.outage_in(error)
         if isinstance(error, CallRejected):
             info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
         else:
             info = ErrorInfo(CallFailed.__name__, f"{name!r} failed: {described(error)}", {"call": name, "kind": type(error).__name__})
-        return Outcome(encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)), info, None, outage, error)
+        return CallOutcome(encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)), info, None, outage, error)
 
-    async def wait_out(self, outcome: Outcome, backoff: Backoff) -> None:
+    async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
         """Wait until the function may run again after an outage.
 
         The step is suspended instead if only a replay can repeat the function exactly: it has changed tracked state, or its own calls
@@ -204,13 +204,13 @@ class Call:
         if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
             await self.bridge.on_host(execution.stop())
 
-    async def restore(self, outcome: Outcome) -> None:
+    async def restore(self, outcome: CallOutcome) -> None:
         """Apply the state that was recorded with an outcome."""
         state, snapshot = self.spec.state, outcome.state
         if state is not None and snapshot is not None:
             await self._guarded(lambda: state.restore(snapshot))
 
-    async def _produced(self) -> Outcome:
+    async def _produced(self) -> CallOutcome:
         try:
             return await self.produce()
         except asyncio.CancelledError as error:
@@ -219,14 +219,14 @@ class Call:
                 await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation(), error))
             raise
 
-    async def _replayed(self) -> Outcome | None:
+    async def _replayed(self) -> CallOutcome | None:
         execution = self.execution
         record = await self.bridge.on_host(execution.replay(self.scope.path)) if execution.is_recorded(self.scope.path) else None
         if record is None:
             return None
         if self.covers_effect:
             execution.pin_open_calls(self.scope)
-        outcome = Outcome.of(record)
+        outcome = CallOutcome.of(record)
         await self.restore(outcome)
         return outcome
 
@@ -237,7 +237,7 @@ class Call:
         except Exception as error:  # noqa: BLE001 - the error ends the attempt
             return await self.bridge.on_host(self.execution.abort_with(error))
 
-    def _unwrap(self, outcome: Outcome) -> Any:
+    def _unwrap(self, outcome: CallOutcome) -> Any:
         if outcome.error is None:
             self.execution.note_success(self.spec.name, is_live=False)
             return decode_output(outcome.data, PastType(self.spec.output_type))

@@ -19,7 +19,7 @@ from agentraft_ray.protocol.journal import enclosing_paths
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, KnownEffect
 from agentraft_ray.protocol.records import CallKind, CallRecorded, CallStage, Question, Wait
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.journal.call import Call, Outcome
+from agentraft_ray.runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray.runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray.runtime.journal.execution import Backoff, Execution, Pause
 from agentraft_ray.runtime.journal.scopes import Scope, agent_step
@@ -119,7 +119,7 @@ class EffectHistory:
                 await execution.request(InnerCall(record.id, "effect", "waived", record.name, record.arguments))
 
 
-class _RunOnce(Call):
+class _RunOnce(StepCall):
     """A call whose start is recorded before it runs, and whose result outlives the journal."""
 
     kind: CallKind
@@ -129,7 +129,7 @@ class _RunOnce(Call):
         self.effect = effect
         self.history = history
 
-    def event(self, stage: CallStage, outcome: Outcome | None = None, **fields: Any) -> InnerCall:
+    def event(self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any) -> InnerCall:
         """Return a journal event about this call."""
         spec = self.spec
         event = InnerCall(self.effect.id, self.kind, stage, spec.name, spec.arguments, seconds=self.seconds, path=self.scope.path, **fields)
@@ -140,16 +140,16 @@ class _RunOnce(Call):
         if self.history.note_request(self.effect.id):
             await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
 
-    async def reuse(self, record: CallRecorded) -> Outcome:
+    async def reuse(self, record: CallRecorded) -> CallOutcome:
         """Deliver the outcome of an earlier execution. Its state is restored only if that execution was this same call."""
-        outcome = Outcome.of(record)
+        outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
         await self.deliver(self.event("reused", outcome))
         await self.restore(outcome)
         return outcome
 
     async def deliver(self, event: InnerCall) -> None:
-        """See `Call.deliver`."""
+        """See `StepCall.deliver`."""
         self.execution.pin_open_calls(self.scope)
         await super().deliver(event)
 
@@ -160,14 +160,14 @@ class EffectCall(_RunOnce):
     kind = "effect"
     _is_delivering = False
 
-    async def produce(self) -> Outcome:
-        """See `Call.produce`."""
+    async def produce(self) -> CallOutcome:
+        """See `StepCall.produce`."""
         await self.check_course()
         execution, backoff, restarts = self.execution, Backoff(), -1
         while True:
             result = await self.bridge.shielded(self._begin_and_run(restarts), lambda: execution.is_closed or not self._is_delivering)
             restarts = -1
-            if isinstance(result, Outcome):
+            if isinstance(result, CallOutcome):
                 if result.outage is None:
                     return result
                 if self.effect.is_idempotent or _was_not_sent(result.outage):
@@ -181,7 +181,7 @@ class EffectCall(_RunOnce):
                     return outcome
                 restarts = result.position
 
-    async def _resolve(self, record: CallRecorded, reply: CallAcknowledged) -> Outcome | None:
+    async def _resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
         """Return the outcome of an effect that has begun before, or None if it may run again."""
         effect, name = self.effect, self.spec.name
         if record.arguments != self.spec.arguments:
@@ -199,11 +199,11 @@ class EffectCall(_RunOnce):
         question_id = digest_of_parts(effect.id, b"%d" % reply.position)[:16]
         if await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question)) == "no":
             return None
-        outcome = Outcome(encode_output(effect.lost_result))
+        outcome = CallOutcome(encode_output(effect.lost_result))
         await self.deliver(self.event("ended", outcome, restarts=reply.position))
         return outcome
 
-    async def _begin_and_run(self, restarts: int) -> Outcome | CallAcknowledged:
+    async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
         """Record the start of the effect, run it and record its end. Return the reply instead if the effect had already begun."""
         execution, bridge, scope = self.execution, self.bridge, self.scope
         with execution.opened(bridge, scope), execution.as_effect(scope):
@@ -230,7 +230,7 @@ class EffectCall(_RunOnce):
             await self._record_end(outcome)
             return outcome
 
-    async def _record_end(self, outcome: Outcome) -> None:
+    async def _record_end(self, outcome: CallOutcome) -> None:
         if outcome.error is None:
             self.history.succeeded.add(self.effect.id)
         if outcome.outage is not None:
@@ -243,15 +243,15 @@ class EffectCall(_RunOnce):
             await self.deliver(self.event("ended", outcome))
 
     def encode(self, output: Any) -> bytes:
-        """See `Call.encode`. The effect has happened even if this fails, so it must not run again."""
+        """See `StepCall.encode`. The effect has happened even if this fails, so it must not run again."""
         try:
             return super().encode(output)
         except Exception as error:
             message = f"the effect {self.spec.name!r} has happened, but its result cannot be stored: {described(error)}"
             raise EffectResultLost(message) from error
 
-    def failed(self, error: Exception) -> Outcome:
-        """See `Call.failed`."""
+    def failed(self, error: Exception) -> CallOutcome:
+        """See `StepCall.failed`."""
         outcome = super().failed(error)
         assert outcome.error is not None
         return outcome._replace(error=replace(outcome.error, message=str(error))) if isinstance(error, EffectResultLost) else outcome
@@ -287,8 +287,8 @@ class ChildCall(_RunOnce):
             return output
         return self._expected.validate(output, f"the output of pipeline {self._pipeline.name!r}")
 
-    async def produce(self) -> Outcome:
-        """See `Call.produce`."""
+    async def produce(self) -> CallOutcome:
+        """See `StepCall.produce`."""
         await self.check_course()
         execution, bridge = self.execution, self.bridge
         reply = await bridge.on_host(execution.request(self.event("began")))
@@ -303,7 +303,7 @@ class ChildCall(_RunOnce):
         try:
             result = await bridge.on_host(self._run_child(reply, retries=retries))
             result.raise_for_error()
-            outcome = Outcome(self.encode(result.output))
+            outcome = CallOutcome(self.encode(result.output))
         except AgentRaftError as error:
             outcome = self.failed(error)
         await self.deliver(self.event("ended" if outcome.error is None else "void", outcome, used=self._used))

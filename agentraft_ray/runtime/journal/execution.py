@@ -28,7 +28,7 @@ from agentraft_ray.runtime.journal.scopes import Scope
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["Backoff", "Execution", "Owner", "Pause", "Recorder"]
+__all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -50,7 +50,7 @@ class Recorder(Protocol):
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 
 
-class Owner(Protocol):
+class HostedAttempt(Protocol):
     """The running step that an execution belongs to. It is used on the host's event loop."""
 
     def bill(self) -> Cost:
@@ -111,7 +111,7 @@ class Execution:
     """
 
     def __init__(
-        self, host: HostLoop, owner: Owner, recorder: Recorder | None, replay: Replay, limits: Limits, outage_timeout_s: float
+        self, host: HostLoop, owner: HostedAttempt, recorder: Recorder | None, replay: Replay, limits: Limits, outage_timeout_s: float
     ) -> None:
         self.host = host
         self.recorder = recorder

@@ -17,7 +17,7 @@ from agentraft_ray.protocol.messages import InnerCall, Replay
 from agentraft_ray.protocol.records import CallRecorded, Question
 from agentraft_ray.runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge
-from agentraft_ray.runtime.journal.call import Call, CallSpec, Outcome
+from agentraft_ray.runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, request_answer
 from agentraft_ray.runtime.journal.execution import Execution
 from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
@@ -56,7 +56,7 @@ class StepJournal:
         self._restriction = restriction
         self._ctx = execution.host.ctx
         self._history = EffectHistory(execution, replay.effects)
-        self._finished: dict[Scope, dict[bytes, Outcome]] = {}
+        self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._count = 0
 
     # --- the operations of `StepContext` -------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ class StepJournal:
     def invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
         """Make the call that `scope` identifies, or replay its outcome. Raises CallFailed if the outcome is an error."""
         if effect is None:
-            return self._start(Call, scope, spec)
+            return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.name!r}")
         return self._start(functools.partial(EffectCall, effect=effect, history=self._history), scope, spec)
 
@@ -173,7 +173,7 @@ class StepJournal:
         with self.execution.opened(Bridge(self.execution.host), self._root):
             await self._history.check(self._root, may_wait=False)
 
-    def _start(self, kind: Callable[..., Call], scope: Scope, spec: CallSpec) -> Any:
+    def _start(self, kind: Callable[..., StepCall], scope: Scope, spec: CallSpec) -> Any:
         execution = self.execution
         if execution.is_closed and not any(outer.is_effect for outer in scope.lineage()):
             raise AttemptOver
@@ -198,7 +198,7 @@ class StepJournal:
             raise InvalidPipeline(f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do that in another step.")
 
 
-class _QuestionCall(Call):
+class _QuestionCall(StepCall):
     """A question. The answer becomes an outcome when step code receives it, not when the human gives it."""
 
     def __init__(self, question_id: bytes, question: Question, form: AnswerForm | None, known: str | None, *arguments: Any) -> None:
@@ -212,8 +212,8 @@ class _QuestionCall(Call):
         answer = await super().result()
         return answer if self._form is None else self._form.read(answer)
 
-    async def produce(self) -> Outcome:
-        outcome = Outcome(encode_output(self._known or await self._valid_answer()))
+    async def produce(self) -> CallOutcome:
+        outcome = CallOutcome(encode_output(self._known or await self._valid_answer()))
         await self.deliver(InnerCall(self._id, "question", "ended", self.spec.name, b"", outcome.data))
         return outcome
 

@@ -13,16 +13,16 @@ from agentraft_ray.extras import importing_extra
 
 with importing_extra("The adapter conformance suite", "openai"):
     from agentraft_ray.testing.adapter_conformance.kit import Driver, Kit, State, ToolError
-    from agentraft_ray.testing.adapter_conformance.runner import Report, check_agent
-    from agentraft_ray.testing.adapter_conformance.specs import INTERRUPTIONS, AgentSpec, Call, agent_specs, generate_agents
+    from agentraft_ray.testing.adapter_conformance.runner import ConformanceReport, check_agent
+    from agentraft_ray.testing.adapter_conformance.specs import INTERRUPTIONS, AgentSpec, PlannedCall, agent_specs, generate_agents
 
 __all__ = [
     "INTERRUPTIONS",
     "AgentSpec",
-    "Call",
+    "ConformanceReport",
     "Driver",
     "Kit",
-    "Report",
+    "PlannedCall",
     "State",
     "ToolError",
     "agent_specs",

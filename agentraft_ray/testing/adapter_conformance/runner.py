@@ -21,13 +21,13 @@ from agentraft_ray.testing.adapter_conformance.world import Trace, World
 from agentraft_ray.testing.crashes import CrashingHost, run_answering
 from agentraft_ray.verifier import CallableVerifier
 
-__all__ = ["Report", "check_agent"]
+__all__ = ["ConformanceReport", "check_agent"]
 
 _LIMITS = Limits(inbox_poll_s=0.01, claims_max=1_000, worker_losses_max=1_000)
 
 
 @dataclass
-class Report:
+class ConformanceReport:
     """The results for any number of agents. Reports can be added.
 
     Attributes:
@@ -44,8 +44,8 @@ class Report:
     interruptions: Counter[str] = field(default_factory=Counter)
     repeats: int = 0
 
-    def __add__(self, other: Report) -> Report:
-        return Report(**{name: value + getattr(other, name) for name, value in vars(self).items()})
+    def __add__(self, other: ConformanceReport) -> ConformanceReport:
+        return ConformanceReport(**{name: value + getattr(other, name) for name, value in vars(self).items()})
 
     def __str__(self) -> str:
         lines = [f"{self.agents - len(self.failures)} of {self.agents} agents passed"]
@@ -59,7 +59,9 @@ class Report:
             raise AssertionError("\n\n".join(f"{problem}\n{spec!r}" for spec, problem in self.failures))
 
 
-async def check_agent(driver: Driver, spec: AgentSpec, *, cluster: ClusterPort | None = None, timeout_s: float = 120.0) -> Report:
+async def check_agent(
+    driver: Driver, spec: AgentSpec, *, cluster: ClusterPort | None = None, timeout_s: float = 120.0
+) -> ConformanceReport:
     """Run an agent in the bare framework and as a step that is interrupted at every call, and compare the runs.
 
     Args:
@@ -89,7 +91,7 @@ async def check_agent(driver: Driver, spec: AgentSpec, *, cluster: ClusterPort |
             world.on_problem()
             await asyncio.wait([run])
     problems = world.problems or _differences(world, run.result(), bare.trace, output)
-    return Report(1, [(spec, problem) for problem in problems[:1]], Counter(spec.features()), +world.fired, world.repeats)
+    return ConformanceReport(1, [(spec, problem) for problem in problems[:1]], Counter(spec.features()), +world.fired, world.repeats)
 
 
 def _differences(world: World, result: RunResult, bare: Trace, output: Any) -> list[str]:

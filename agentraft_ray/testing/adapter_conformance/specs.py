@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import seed as with_seed
 from hypothesis import strategies as st
 
-__all__ = ["INTERRUPTIONS", "AgentSpec", "Call", "Interruption", "Tool", "Turns", "agent_specs", "generate_agents"]
+__all__ = ["INTERRUPTIONS", "AgentSpec", "Interruption", "PlannedCall", "Tool", "Turns", "agent_specs", "generate_agents"]
 
 Interruption = Literal["crash", "429", "timeout", "question"]
 Tool = Literal["look_up", "fail", "note", "confirm", "reserve", "send", "pay", "refund", "delegate"]
@@ -26,7 +26,7 @@ _STRIDE = 4  # Hypothesis follows an example with several small mutations of it.
 
 
 @dataclass(frozen=True)
-class Call:
+class PlannedCall:
     """A tool call that the model makes.
 
     Attributes:
@@ -44,7 +44,7 @@ class Call:
     turns: Turns = ()
 
 
-Turns = tuple[tuple[Call, ...], ...]
+Turns = tuple[tuple[PlannedCall, ...], ...]
 """The parallel tool calls of each turn. After the last turn the model gives its final answer."""
 
 
@@ -72,7 +72,7 @@ class AgentSpec:
     separate_sub_agents: bool = False
     seed: int = 0
 
-    def tool_name(self, call: Call) -> str:
+    def tool_name(self, call: PlannedCall) -> str:
         """Return the name by which the model calls a tool."""
         return f"delegate{call.item}" if call.tool == "delegate" and self.separate_sub_agents else call.tool
 
@@ -118,10 +118,10 @@ _TOOL_FEATURES = {
 
 def _consistent(turns: Turns) -> Turns:
     """Remove the cases whose outcome depends on timing, even in the bare framework, or on whether a repeated payment is asked about."""
-    earlier: dict[tuple[Tool, int], Call] = {}
+    earlier: dict[tuple[Tool, int], PlannedCall] = {}
     result = []
     for turn in turns:
-        current: dict[tuple[Tool, int], Call] = {}
+        current: dict[tuple[Tool, int], PlannedCall] = {}
         calls = []
         for call in turn:
             key = call.tool, call.item
@@ -134,13 +134,13 @@ def _consistent(turns: Turns) -> Turns:
     return tuple(result)
 
 
-def _calls(depth: int) -> st.SearchStrategy[Call]:
+def _calls(depth: int) -> st.SearchStrategy[PlannedCall]:
     items = st.sampled_from((0, 1))
     tools: list[Tool] = ["look_up", "note", "fail", "confirm", "reserve", "send"]
-    choices = [st.builds(Call, st.just(tool), items) for tool in tools]
-    choices += [st.builds(Call, st.just(tool), items, st.sampled_from((True, True, False))) for tool in sorted(NEEDS_APPROVAL)]
+    choices = [st.builds(PlannedCall, st.just(tool), items) for tool in tools]
+    choices += [st.builds(PlannedCall, st.just(tool), items, st.sampled_from((True, True, False))) for tool in sorted(NEEDS_APPROVAL)]
     if depth < _MAX_DEPTH:
-        choices += [st.builds(Call, st.just("delegate"), st.just(item), turns=_turns(depth + 1)) for item in (0, 1)]
+        choices += [st.builds(PlannedCall, st.just("delegate"), st.just(item), turns=_turns(depth + 1)) for item in (0, 1)]
     return st.one_of(choices)
 
 
@@ -153,7 +153,7 @@ def _using_state(spec: AgentSpec) -> AgentSpec:
     """Make sure that an agent with a state changes it."""
     if not spec.stateful or "mutable state" in spec.features():
         return spec
-    return replace(spec, turns=((*spec.turns[0], Call("note")), *spec.turns[1:]))
+    return replace(spec, turns=((*spec.turns[0], PlannedCall("note")), *spec.turns[1:]))
 
 
 def agent_specs() -> st.SearchStrategy[AgentSpec]:

@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from agentraft_ray.testing.adapter_conformance.specs import EFFECTS, NEEDS_APPROVAL, ONCE_PER_ARGUMENT, AgentSpec, Call, Interruption
+from agentraft_ray.testing.adapter_conformance.specs import EFFECTS, NEEDS_APPROVAL, ONCE_PER_ARGUMENT, AgentSpec, Interruption, PlannedCall
 
 __all__ = ["INJECTED_QUESTION", "ROOT_TASK", "TOOL_QUESTION", "Point", "Trace", "World"]
 
@@ -230,7 +230,7 @@ class World:
             "usage": {"prompt_tokens": tokens - 20, "completion_tokens": 20, "total_tokens": tokens},
         }
 
-    def _tool_call(self, task: str, call: Call, marker: str, index: int) -> dict[str, Any]:
+    def _tool_call(self, task: str, call: PlannedCall, marker: str, index: int) -> dict[str, Any]:
         argument = f"{_PADDING * self._spec.long_arguments}({task} item {call.item})"
         if call.tool == "delegate":
             argument = f"{task}-{call.item}"

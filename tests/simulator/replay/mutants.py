@@ -20,7 +20,7 @@ from agentraft_ray.runtime import step_runner
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.journal import effects, step_journal
 from agentraft_ray.runtime.journal.bridges import Bridge
-from agentraft_ray.runtime.journal.call import Call
+from agentraft_ray.runtime.journal.call import StepCall
 from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray.runtime.journal.delivery import DeliveryOrder
 from agentraft_ray.runtime.journal.effects import EffectHistory
@@ -58,7 +58,7 @@ def drops_errors(deliver: Any) -> Any:
 
 
 def writes_behind(_: Any) -> Any:
-    async def deliver(self: Call, event: InnerCall) -> None:
+    async def deliver(self: StepCall, event: InnerCall) -> None:
         self.execution.write_later(self.execution.outcome(self.scope, event))
 
     return deliver
@@ -163,8 +163,8 @@ def changes_the_hint(failed: Any) -> Any:
 BUGS: dict[str, Bug] = {
     "identity_ignores_the_enclosing_call": planted((StepJournal, "scope", numbers_calls_per_attempt)),
     "identity_ignores_the_ordinal": planted((Scope, "_path_of", omits_the_ordinal)),
-    "error_not_recorded": planted((Call, "deliver", drops_errors)),
-    "outcome_seen_before_it_is_recorded": planted((Call, "deliver", writes_behind)),
+    "error_not_recorded": planted((StepCall, "deliver", drops_errors)),
+    "outcome_seen_before_it_is_recorded": planted((StepCall, "deliver", writes_behind)),
     "replay_in_request_order": planted((DeliveryOrder, "replay", replays_immediately)),
     "overtaken_outcome_keeps_its_position": planted((DeliveryOrder, "is_overtaken", always(False))),
     "cancellation_not_recorded": planted((Execution, "deliver_cancellation", lambda _: _nothing)),
