@@ -305,6 +305,8 @@ def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: 
     for shared in Sharing(origin, records, plan, at).most_first():
         if admitted.keys_of:
             shared += _effects_behind(origin, records, shared, plan, at)  # noqa: PLW2901
+        else:
+            shared = _without_effects(shared, {at, *plan.descendants(at)})  # noqa: PLW2901
         begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
         try:
             open_now = _folded(begun, shared).reservations
@@ -337,6 +339,19 @@ def _effects_behind(origin: RunState, records: list[Record], shared: list[Record
     return [
         replace(record, step=at if step is None else step, cost=FREE, path=b"", is_delivered=False)
         for record, step in zip(missing, steps, strict=True)
+    ]
+
+
+def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
+    """Return the records without the effects that only `steps` have requested, so that these effects run again. Their cost stays.
+
+    Such effects precede the point of the fork if a rollback or an earlier fork removed their step.
+    """
+    effects = [one for one in shared if isinstance(one, CallRecorded) and one.kind in ("effect", "run")]
+    repeated = {one.id for one in effects} - {one.id for one in effects if one.step not in steps}
+    return [
+        replace(one, id=b"", kind="call", path=b"", is_delivered=False) if isinstance(one, CallRecorded) and one.id in repeated else one
+        for one in shared
     ]
 
 

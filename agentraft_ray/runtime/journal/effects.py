@@ -68,14 +68,14 @@ class EffectHistory:
     Attributes:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
-        started: The ids of the effects that this execution has started.
+        started: The calls with which this execution has started effects, by effect id.
     """
 
     def __init__(self, execution: Execution, known: Sequence[KnownEffect]) -> None:
         self._execution = execution
         self.earlier = [effect for effect in known if not effect.path]
         self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
-        self.started: set[bytes] = set()
+        self.started: dict[bytes, Scope] = {}
         self._unrequested = {effect.id: effect for effect in known if effect.path and not effect.has_failed}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for effect in self._unrequested.values():
@@ -173,6 +173,8 @@ class EffectCall(_RunOnce):
                 if self.effect.is_idempotent or _was_not_sent(result.outage):
                     await self.wait_out(result, backoff)
             elif result.is_running:
+                if self.history.started.get(self.effect.id) in self.scope.lineage():
+                    raise NonRetryableError(f"the effect {self.spec.name!r} was requested inside itself. Give each effect its own name.")
                 await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
             else:
                 record = await self.bridge.on_host(execution.read(result.position))
@@ -185,7 +187,10 @@ class EffectCall(_RunOnce):
         """Return the outcome of an effect that has begun before, or None if it may run again."""
         effect, name = self.effect, self.spec.name
         if record.arguments != self.spec.arguments:
-            message = f"the effect {name!r} was already requested with other arguments in this run. Give each effect its own name."
+            message = (
+                f"the effect {name!r} was already requested with other arguments in this run. If it is the same action, pass the same "
+                "arguments in every attempt. If it is a second action, give it its own name."
+            )
             raise CallFailed(message, call=name, kind="EffectExists")
         if reply.is_over:
             is_new_request = record.path != self.scope.path or any(one.position == reply.position for one in self.history.earlier)
@@ -218,7 +223,7 @@ class EffectCall(_RunOnce):
                     raise asyncio.CancelledError
                 await bridge.on_host(execution.stop())
             execution.pin_open_calls(scope)
-            self.history.started.add(self.effect.id)
+            self.history.started[self.effect.id] = scope
             try:
                 outcome = await self.attempt(self.spec.fn)
             except BaseException as error:

@@ -177,3 +177,29 @@ async def test_parallel_requests_share_one_confirmation() -> None:
 
     assert (await run_with_answers(coordinator_for(step), "yes")).output == ["receipt None"] * 2
     assert service.calls == ["pay"]
+
+
+async def test_effect_inside_itself_is_rejected() -> None:
+    async def step(ctx: StepContext) -> str:
+        return await ctx.once("pay", lambda: ctx.once("pay", lambda: "receipt"))
+
+    result = await run_with_answers(coordinator_for(step))
+    assert "the effect 'pay' was requested inside itself" in str(result.error)
+
+
+async def test_new_keys_repeat_the_effects_that_a_fork_inherited() -> None:
+    service = Service()
+
+    async def book(ctx: StepContext) -> str:
+        return await ctx.once("book", service, "book")
+
+    async def pay(ctx: StepContext) -> str:
+        return await ctx.once("pay", service, "pay")
+
+    async with coordinator_for(book, pay) as coordinator:
+        await coordinator.run(TASK)
+        first = await coordinator.fork(TASK.id, "book")
+        assert (await coordinator.resume(first)).output == "pay 2"
+        second = await coordinator.fork(first, "pay", new_keys=True)
+        assert (await coordinator.resume(second)).output == "pay 3"
+    assert service.calls == ["book", "pay", "pay"]
