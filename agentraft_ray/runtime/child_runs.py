@@ -8,8 +8,8 @@ import functools
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
@@ -32,6 +32,8 @@ _DEPTH_MAX = 5  # each level multiplies the retries of those below
 _ORIGIN_CHARS_MAX = 100
 _POLL_S = 0.1
 _MAX_DEFINITIONS = 10_000
+_MAX_IDLE_COORDINATORS = 16  # a step that builds its child's pipeline needs a new coordinator each time
+_MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a script
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 
@@ -53,12 +55,33 @@ class _Coordinator(Protocol):
     async def close(self) -> None: ...
 
 
+@dataclass(slots=True)
+class _Wrapped:
+    """The coordinator of a pipeline, and the number of calls and tasks that use it."""
+
+    pipeline: Pipeline  # keeps its id from being reused
+    coordinator: asyncio.Future[_Coordinator]
+    users: int = 0
+
+    def use_for(self, task: asyncio.Future[Any]) -> None:
+        self.users += 1
+        task.add_done_callback(self._release)
+
+    def _release(self, _: object) -> None:
+        self.users -= 1
+
+    async def close(self) -> None:
+        await asyncio.wait([self.coordinator])
+        if self.coordinator.exception() is None:  # otherwise the step has received that error
+            await self.coordinator.result().close()
+
+
 class ChildRuns:
     """Runs the children of one host of steps. `wrap` makes a coordinator of a pipeline; it may block."""
 
     def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
         self._wrap = wrap
-        self._coordinators: dict[int, tuple[Pipeline, asyncio.Future[Any]]] = {}  # with the pipeline, so that its id stays its own
+        self._coordinators: dict[int, _Wrapped] = {}  # by the id of the pipeline, least recently used first
         self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
 
@@ -72,22 +95,22 @@ class ChildRuns:
             parent: The id of the parent run.
             retries: Whether to retry a child that has already failed. One that was cancelled with its parent is always retried.
         """
-        known = self._coordinators.get(id(pipeline))
-        if known is None:
-            made = asyncio.get_running_loop().run_in_executor(None, self._wrap, pipeline)
-            known = self._coordinators[id(pipeline)] = (pipeline, made)
-        coordinator: _Coordinator = await asyncio.shield(known[1])
+        wrapped = self._wrapped(pipeline)
+        wrapped.users += 1
+        try:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+        finally:
+            wrapped.users -= 1
         work = self._running.get(run_id)
         if work is None or work.done():
             work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, retries))
             work.add_done_callback(lambda done: self._forget(run_id, done))
+        wrapped.use_for(work)
         try:
             with waits_for_run():
                 return await asyncio.shield(work)
         except asyncio.CancelledError:
-            leaving = asyncio.ensure_future(_leave(coordinator, work, run_id, parent))
-            self._leaving.add(leaving)
-            leaving.add_done_callback(self._leaving.discard)
+            wrapped.use_for(self._clean_up(_leave(coordinator, work, run_id, parent)))
             raise
 
     async def close(self) -> None:
@@ -98,8 +121,25 @@ class ChildRuns:
             work.cancel()
         await asyncio.gather(*running, return_exceptions=True)
         coordinators, self._coordinators = self._coordinators, {}
-        for _, made in coordinators.values():
-            await (await made).close()
+        for wrapped in coordinators.values():
+            await wrapped.close()
+
+    def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
+        """Return the coordinator of a pipeline. Creating one closes the coordinators that have been idle for longest."""
+        wrapped = self._coordinators.pop(id(pipeline), None)
+        if wrapped is None:
+            wrapped = _Wrapped(pipeline, asyncio.get_running_loop().run_in_executor(None, self._wrap, pipeline))
+            for key in [key for key, other in self._coordinators.items() if not other.users][:-_MAX_IDLE_COORDINATORS]:
+                self._clean_up(self._coordinators.pop(key).close())
+        self._coordinators[id(pipeline)] = wrapped
+        return wrapped
+
+    def _clean_up(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        """Run `work` in a task that `close` waits for."""
+        task = asyncio.ensure_future(work)
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+        return task
 
     def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
         if self._running.get(run_id) is work:
@@ -159,7 +199,7 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
     It covers the pipeline's name and each step's name, function name, parents, goal, version and output type, but not the code.
     """
     steps = [
-        (step.name, getattr(step.fn, "__qualname__", ""), pipeline.parents(index), step.goal, step.version, output.schema)
+        (step.name, getattr(step.fn, "__qualname__", ""), pipeline.parents(index), step.goal, step.version, _MODULE.sub("", output.schema))
         for index, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True))
     ]
     return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
+import weakref
 
 import pytest
 
@@ -131,3 +133,25 @@ async def test_pipelines_with_one_fingerprint_are_rejected(first: Pipeline, seco
 
     result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
     assert "Give each pipeline its own name" in (result.error or "")
+
+
+async def test_pipelines_built_in_a_step_are_released() -> None:
+    pipelines: list[weakref.ref[Pipeline]] = []
+
+    async def step(ctx: StepContext) -> str:
+        child = Pipeline([Step("write", lambda _: "a summary")], "summary")
+        pipelines.append(weakref.ref(child))
+        return await ctx.run(child, Task("Summarize"), returns=str)
+
+    async with coordinator_for(step) as coordinator:
+        for number in range(40):
+            assert (await coordinator.run(Task("Report", id=f"run-{number}"))).output == "a summary"
+        gc.collect()
+        assert pipelines[0]() is None
+
+
+async def test_invalid_child_does_not_break_closing() -> None:
+    async def step(ctx: StepContext) -> str:
+        return await ctx.run(Pipeline([Step("write", lambda _: "a summary", isolate="process")]), Task("Summarize"), returns=str)
+
+    assert "isolate=" in str((await run_with_answers(coordinator_for(step))).error)
