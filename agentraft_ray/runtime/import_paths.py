@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import PurePath
 from types import ModuleType
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.tracebacks import described
 
-__all__ = ["import_object", "path_of"]
+__all__ = ["import_object", "module_name", "path_of"]
 
 
 def import_object(path: str) -> Any:
@@ -57,6 +57,18 @@ def path_of(wanted: object, modules: Iterable[str]) -> str:
             if value is wanted:
                 return f"{known_as}:{attribute}"
     return ""
+
+
+def module_name(namespace: Mapping[str, Any]) -> str:
+    """Return the name of the module with these globals, which is the same whether it is imported or run as the main program.
+
+    >>> module_name({"__name__": "__main__", "__package__": "shop", "__file__": "/srv/shop/orders.py"})
+    'shop.orders'
+    """
+    name, file = str(namespace.get("__name__")), namespace.get("__file__")
+    if name not in ("__main__", "__mp_main__") or not file:
+        return name
+    return ".".join(filter(None, [namespace.get("__package__"), PurePath(file).stem]))
 
 
 def _importable_name(module: ModuleType | None) -> str:

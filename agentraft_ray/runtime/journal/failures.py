@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator, Sequence
-from typing import Any, cast
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, TypeVar, cast
+from uuid import UUID
 
 import msgspec
 
@@ -13,10 +17,13 @@ from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.outages import Outage, causes_of, endpoint_of, http_response_of, outage_of
 from agentraft_ray.providers.base import fault_of_status
+from agentraft_ray.runtime.import_paths import module_name
 from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.taxonomy import FaultKind
 
 __all__ = ["decode_failure", "encode_failure", "explicit_causes", "inner_paths_of", "is_final", "unavailable_service"]
+
+T = TypeVar("T")
 
 _MODEL_CLIENTS = ("anthropic", "cohere", "google.genai", "groq", "litellm", "mistralai", "ollama", "openai", "pydantic_ai")
 _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
@@ -27,7 +34,7 @@ _UNKNOWN_MODEL = re.compile(
 _INVALID_KEY = re.compile(r"API_KEY_INVALID|API key not valid")
 _MAX_DEPTH = 8
 _MAX_ATTRIBUTE_BYTES = 64 * 1024
-_SCALARS = (str, bytes, int, float, bool, type(None))
+_SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datetime, timedelta)
 
 
 def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[BaseException]:
@@ -94,9 +101,11 @@ def _describe(error: BaseException, depth: int) -> dict[str, Any]:
     attributes = {**{name: getattr(error, name) for name in ("errno", "strerror", "filename") if isinstance(error, OSError)}, **vars(error)}
     return {
         "classes": [_name_of(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
+        "module": type(error).__module__,
         "text": text,
         "args": error.args if _is_plain(error.args) else (getattr(error, "message", text) if is_group else text,),
         "attributes": {name: value for name, value in attributes.items() if value is not None and _is_plain(value)},
+        "enums": {name: (_name_of(type(value)), value.name) for name, value in attributes.items() if isinstance(value, Enum)},
         "unset": [name for name, value in vars(error).items() if value is None],
         "members": [_describe(member, depth - 1) for member in getattr(error, "exceptions", ())] if is_group else [],
         "validation": _validation_details(error) if _is_validation_error(type(error)) else None,
@@ -127,7 +136,8 @@ def _is_plain(value: Any) -> bool:
 
 def _rebuild(record: dict[str, Any]) -> Exception:
     """Return an instance of the recorded class, or else of a subclass of its closest available base with the same name and text."""
-    known = {_name_of(kind): kind for kind in _subclasses(Exception)}
+    # A script that is also imported defines its classes twice.
+    known = {_name_of(kind): kind for kind in sorted(_subclasses(Exception), key=lambda kind: kind.__module__ == record["module"])}
     module, _, name = record["classes"][0].partition(":")
     namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
     for base in (known[one] for one in record["classes"] if one in known):
@@ -153,12 +163,18 @@ def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
     builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     error: Exception = builtin.__new__(kind)  # type: ignore[call-overload]
     error.args = tuple(record["args"])
-    for name, value in {**dict.fromkeys(record["unset"]), **record["attributes"]}.items():
+    for name, value in {**dict.fromkeys(record["unset"]), **record["attributes"], **_enum_members(record["enums"])}.items():
         object.__setattr__(error, name, value)
     return error
 
 
-def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
+def _enum_members(recorded: dict[str, tuple[str, str]]) -> dict[str, Enum]:
+    """Return the recorded enum members whose classes are loaded, by attribute."""
+    known = {_name_of(kind): kind.__members__ for kind in _subclasses(Enum)} if recorded else {}
+    return {name: known[kind][member] for name, (kind, member) in recorded.items() if member in known.get(kind, ())}
+
+
+def _subclasses(kind: type[T]) -> Iterator[type[T]]:
     """Yield a class and its loaded subclasses, except those that `_rebuild` created. Later definitions come later."""
     if getattr(vars(kind).get("__str__"), "__module__", None) != __name__:
         yield kind
@@ -167,7 +183,8 @@ def _subclasses(kind: type[Exception]) -> Iterator[type[Exception]]:
 
 
 def _name_of(kind: type) -> str:
-    return f"{kind.__module__}:{kind.__qualname__}"
+    is_main = kind.__module__ in ("__main__", "__mp_main__") and kind.__module__ in sys.modules
+    return f"{module_name(vars(sys.modules[kind.__module__])) if is_main else kind.__module__}:{kind.__qualname__}"
 
 
 def _text_of(error: BaseException) -> str:

@@ -16,6 +16,7 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.messages import InnerCall, Replay
 from agentraft_ray.protocol.records import CallRecorded, Question
 from agentraft_ray.runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
+from agentraft_ray.runtime.import_paths import module_name
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray.runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, request_answer
@@ -255,7 +256,8 @@ def _name_of(fn: Callable[..., Any]) -> str:
         raise TypeError(
             f"ctx.call cannot identify {fn!r:.100} after a restart. Pass name=, and pass everything it depends on as arguments."
         )
-    return f"{plain.__module__}.{name}"[-MAX_NAME_CHARS:]
+    module = module_name(plain.__globals__) if inspect.isfunction(plain) else plain.__module__
+    return f"{module}.{name}"[-MAX_NAME_CHARS:]
 
 
 def _checked_name(name: str) -> str:

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import subprocess
+from datetime import date
+from decimal import Decimal
+from http import HTTPStatus
+from uuid import UUID
 
 import httpx
 import openai
@@ -78,3 +83,14 @@ def test_class_that_is_not_loaded_falls_back_to_its_base() -> None:
     copy = decode_failure(data)[0]
     assert isinstance(copy, ValueError)
     assert (type(copy).__name__, str(copy)) == ("JSONDecodeError", "Expecting value: line 1 column 1 (char 0)")
+
+
+class Reason(enum.Enum):
+    EXPIRED = "expired"
+
+
+@pytest.mark.parametrize("value", [Reason.EXPIRED, HTTPStatus.PAYMENT_REQUIRED, Decimal("1.50"), date(2026, 1, 1), UUID(int=1)], ids=repr)
+def test_enums_and_standard_values_survive_as_attributes(value: object) -> None:
+    rebuilt, _ = decode_failure(encode_failure(Declined(value, amount=1), None))
+    assert type(rebuilt) is Declined
+    assert (type(rebuilt.card), rebuilt.card) == (type(value), value)
