@@ -109,7 +109,7 @@ async def _with_recorded_ids(invocation: _Invocation, state: Any) -> Any:
 
     def collect(message: BaseMessage) -> str | None:
         ids.append(message.id)
-        return message.id
+        return ids[-1]
 
     async def first_ids() -> list[str | None]:
         return ids

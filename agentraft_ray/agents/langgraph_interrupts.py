@@ -65,7 +65,7 @@ class _Request(NamedTuple):
     is_batch: bool = False
 
 
-class _InvalidAnswer(GraphBubbleUp):
+class _InvalidAnswer(GraphBubbleUp):  # type: ignore[misc]
     """An answer does not match the `response_schema` of its interrupt."""
 
 

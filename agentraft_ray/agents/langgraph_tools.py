@@ -28,7 +28,7 @@ from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 __all__ = ["dispatch_tool_call", "run_tool"]
 
 
-class _Unrecordable(GraphBubbleUp):
+class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
     """Carries a result that cannot be recorded to the node that called the tool. The node's own output is recorded instead."""
 
 

@@ -134,7 +134,7 @@ def _with_delta(chunk: Chunk, path: tuple[str, ...], text: str) -> Chunk:
 
 
 def _usage(model: Any, chunks: list[Chunk]) -> ModelUsage:
-    metadata = next((chunk["metadata"] for chunk in reversed(chunks) if "metadata" in chunk), {})
+    metadata: dict[str, Any] = next((chunk["metadata"] for chunk in reversed(chunks) if "metadata" in chunk), {})
     usage, module = metadata.get("usage") or {}, _strands_module(model)
     fields = ("inputTokens", "outputTokens", "cacheReadInputTokens", "cacheWriteInputTokens")
     input_tokens, output_tokens, reads, writes = (usage.get(field) or 0 for field in fields)
