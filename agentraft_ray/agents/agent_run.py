@@ -15,12 +15,15 @@ never digested, so a timestamp in the instructions does not invalidate the journ
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import json
-from collections.abc import Awaitable, Callable, Collection, Iterator
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.checkpoint.codec import decode_output
@@ -43,6 +46,7 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of `Turn.tool` if a human confirms an effect whose result was lost."""
 
 _MAX_RECEIPT_CHARS = 2_000
+_nesting = threading.Lock()  # a call may start sub-agents from several threads
 _enclosing: ContextVar[AgentRun | None] = ContextVar("agentraft_agent_run", default=None)
 
 
@@ -66,6 +70,28 @@ class _Shared:
     effects: frozenset[str]
     repeatable: frozenset[str]
     snapshot: bytes | None = None
+
+
+class _ToolLock:
+    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on loops of their own."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._last: concurrent.futures.Future[None] = concurrent.futures.Future()  # done when the latest holder has left
+        self._last.set_result(None)
+
+    @contextlib.asynccontextmanager
+    async def held(self) -> AsyncIterator[None]:
+        released: concurrent.futures.Future[None] = concurrent.futures.Future()
+        released.set_running_or_notify_cancel()  # a waiter that is cancelled must not cancel it
+        with self._guard:
+            previous, self._last = self._last, released
+        try:
+            if not previous.done():
+                await asyncio.wrap_future(previous)
+            yield
+        finally:
+            previous.add_done_callback(lambda _: released.set_result(None))
 
 
 class _StateOfCall:
@@ -115,7 +141,8 @@ class AgentRun:
         self.journal: StepJournal = ctx.host.journal
         self._scope = self.journal.scope.child(b"agent", name.encode())
         self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
-        self._tool_lock = asyncio.Lock()
+        self._tool_lock = _ToolLock()
+        self._nested_locks: WeakValueDictionary[bytes, _ToolLock] = WeakValueDictionary()  # by the call that starts the sub-agents
         self._is_main = True
         self._turns = 0
         self._failures: list[bytes] = []
@@ -124,16 +151,19 @@ class AgentRun:
     def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
         """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints.
 
-        It shares this run's state unless it has a `state` of its own.
+        It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools, because the
+        snapshot of one tool must not contain the unfinished changes of another.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
         run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable), False
+        with _nesting:
+            run._tool_lock = self._nested_locks.setdefault(self.journal.scope.path, run._tool_lock)
         return run
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
         """Return a context manager that keeps the tools of this run from executing, if its state is mutable."""
         state = self._shared.state
-        return self._tool_lock if state is not None and state.is_mutable else contextlib.nullcontext()
+        return self._tool_lock.held() if state is not None and state.is_mutable else contextlib.nullcontext()
 
     async def call(self, name: str, fn: Callable[[], Awaitable[T]], *, key: str = "") -> T:
         """Return the result of a callback outside any turn, such as an input guardrail; see `Turn.call`."""
