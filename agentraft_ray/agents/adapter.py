@@ -13,11 +13,27 @@ from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.runtime.journal.scopes import agent_step
 from agentraft_ray.verifier.prices import load_catalogue
 
-__all__ = ["AgentUnfinished", "correction", "current_step", "describe_rejection", "running_step", "step_function", "within"]
+__all__ = [
+    "CUT_OFF_REASONS",
+    "AgentUnfinished",
+    "correction",
+    "current_step",
+    "describe_rejection",
+    "running_step",
+    "step_function",
+    "within",
+]
+
+
+CUT_OFF_REASONS = frozenset(
+    "length max_tokens max_output_tokens model_length model_context_window_exceeded incomplete error "
+    "content_filter content_filtered refusal safety recitation prohibited_content".split()
+)
+"""The finish reasons, in lower case, with which providers end a response early. A gateway may pass on any provider's reason."""
 
 
 class AgentUnfinished(Exception):
-    """An agent stopped without a complete answer, for example because its response was cut off."""
+    """A model's response was cut off, so it must not be used."""
 
 
 @overload

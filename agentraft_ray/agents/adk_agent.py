@@ -16,9 +16,9 @@ from google.adk.tools import AgentTool
 from google.genai import types
 from pydantic import BaseModel
 
-from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -41,7 +41,7 @@ def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CO
     step with `NonRetryableError`.
 
     The model calls of the agent, its sub-agents and its `AgentTool`s are charged, but not those that a tool makes itself. The attempt
-    fails if any of these agents reaches the limit on model calls or receives a response that was cut off.
+    fails if a response was cut off. An exhausted limit on model calls fails the step without a retry.
 
     Args:
         agent: The root agent.
@@ -130,7 +130,7 @@ class _StepPlugin(BasePlugin):  # type: ignore[misc]
 
     async def on_agent_error_callback(self, *, agent: BaseAgent, callback_context: Any, error: Exception) -> None:
         if isinstance(error, LlmCallsLimitExceededError):
-            self._attempt.fail(AgentUnfinished(f"The agent {agent.name!r} reached its limit on model calls (max_llm_calls)."))
+            self._attempt.fail(limit_error(f"The agent {agent.name!r}", "max_llm_calls"))
 
     def _finish(self, callback_context: Any) -> None:
         call = self._calls.pop(_key(callback_context), None)

@@ -17,9 +17,9 @@ from crewai.hooks import HookAborted, register_before_llm_call_hook, register_be
 from crewai.types.usage_metrics import UsageMetrics
 from crewai.utilities.i18n import I18N_DEFAULT
 
-from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["crewai"]
@@ -35,8 +35,8 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
     Model and tool calls are not recorded: after an interruption a new copy of the crew runs from the start. Tools can protect their
     effects with ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
 
-    Every call of a CrewAI `LLM` is charged, including those of managers, planners and guardrails. The attempt fails if an agent reaches
-    its iteration limit or receives a response that was cut off.
+    Every call of a CrewAI `LLM` is charged, including those of managers, planners and guardrails. The attempt fails if a response was
+    cut off. An exhausted iteration limit fails the step without a retry.
 
     Args:
         crew: The crew. It is copied for each attempt.
@@ -92,7 +92,7 @@ def _charge(llm: Any, event: LLMCallCompletedEvent) -> None:
     call.stop_reason = event.finish_reason
     call.finish(attempt)
     if isinstance(event.messages, list) and any(one.get("content") == _FORCED_ANSWER for one in event.messages):
-        attempt.fail(AgentUnfinished(f"The agent {event.agent_role or 'of the crew'!r} reached its iteration limit (max_iter)."))
+        attempt.fail(limit_error(f"The agent {event.agent_role or 'of the crew'!r}", "max_iter"))
 
 
 def _base_url(llm: Any) -> object:

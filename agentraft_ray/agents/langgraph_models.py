@@ -16,7 +16,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, conver
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.prompt_values import PromptValue
 
-from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.langgraph_run import Frame, Original, has_event_loop, resolved
@@ -27,10 +27,7 @@ __all__ = ["generate", "stream"]
 
 _HINTS = "agentraft_hints"
 _FINISH_KEYS = ("finish_reason", "normalized_finish_reason", "stop_reason", "stopReason", "done_reason", "status")
-_CUT_OFF = frozenset(
-    "length max_tokens model_length model_context_window_exceeded incomplete in_progress failed cancelled "
-    "content_filter content_filtered safety recitation prohibited_content".split()
-)
+_CUT_OFF = CUT_OFF_REASONS | {"in_progress", "failed", "cancelled"}  # with the statuses of the Responses API
 _PROVIDERS_WITH_FINISH_REASON = ("anthropic", "openai")
 _URL_ATTRIBUTES = ("openai_api_base", "anthropic_api_url", "base_url", "endpoint_url")
 

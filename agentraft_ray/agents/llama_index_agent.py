@@ -25,9 +25,9 @@ from llama_index.core.llms import LLM
 from llama_index.core.llms.structured_llm import StructuredLLM
 from llama_index.core.workflow import InputRequiredEvent, StopEvent, Workflow
 
-from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -43,8 +43,8 @@ def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = 
     their effects with ``current_step().once``. ``current_step().ask`` and an `InputRequiredEvent` fail the step with `NonRetryableError`.
 
     Every call of a LlamaIndex `LLM` is charged, but embeddings are not. To get the usage of streamed responses, the adapter adds
-    ``stream_options`` to the `additional_kwargs` of OpenAI models that have none. The attempt fails if an agent reaches its iteration
-    limit or receives a response that was cut off.
+    ``stream_options`` to the `additional_kwargs` of OpenAI models that have none. The attempt fails if a response was cut off. An
+    exhausted iteration limit fails the step without a retry.
 
     Args:
         workflow: The agent or workflow.
@@ -139,7 +139,7 @@ class _Spans(NullSpanHandler):  # type: ignore[misc]
     def span_drop(self, id_: str, bound_args: Any, instance: Any = None, err: BaseException | None = None, **kwargs: Any) -> None:
         meter = _meter.get()
         if meter is not None and str(err).startswith("Max iterations of "):
-            meter.attempt.fail(AgentUnfinished("The agent reached its iteration limit (max_iterations)."))
+            meter.attempt.fail(limit_error("The agent", "max_iterations"))
 
 
 class _Responses(BaseEventHandler):  # type: ignore[misc]

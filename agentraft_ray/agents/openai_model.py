@@ -17,7 +17,7 @@ from agents import Model, ModelBehaviorError, ModelProvider, ModelResponse, Mode
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
-from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 
 __all__ = ["JournaledProvider", "JournaledSdkModel", "Request"]
@@ -25,7 +25,6 @@ __all__ = ["JournaledProvider", "JournaledSdkModel", "Request"]
 Request = Callable[[Any, ModelTracing], Awaitable[dict[str, Any]]]
 """Sends the given input items to a model and returns the response as plain data."""
 
-_CUT_OFF = (None, "length", "content_filter")
 _FAILED_EVENTS = ("response.incomplete", "response.failed", "response.error", "error")
 _PARAMETERS = ("system_instructions", "input", "model_settings", "tools", "output_schema", "handoffs", "tracing")
 
@@ -54,7 +53,7 @@ class _Receipt:
     def check(self, name: str, output: list[Any]) -> None:
         """Raise AgentUnfinished if the response was cut off."""
         is_incomplete = any(getattr(item, "status", None) == "incomplete" and item.type in ("message", "function_call") for item in output)
-        if is_incomplete or self.finish_reason in _CUT_OFF:
+        if is_incomplete or self.finish_reason is None or self.finish_reason in CUT_OFF_REASONS:
             reason = "status 'incomplete'" if is_incomplete else f"finish_reason {self.finish_reason!r}"
             raise AgentUnfinished(f"The response of model {name!r} was cut off ({reason}).")
 

@@ -2,7 +2,7 @@
 
 smolagents has no hooks for model calls, so the adapter runs shallow copies of the agents with these members replaced: the model's
 `generate`, `generate_stream` and `retryer` (the only place where the raw chunks of a stream are visible), the agent's
-`provide_final_answer`, and the local executor's `send_tools` and `additional_functions`.
+`provide_final_answer` and `execute_tool_call`, and the local executor's `send_tools` and `additional_functions`.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from typing import Any, NoReturn
 
 from smolagents import AgentImage, AgentText, LocalPythonExecutor, MultiStepAgent
 
-from agentraft_ray.agents.adapter import AgentUnfinished, correction, step_function
+from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, limit_error
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["smolagents"]
@@ -40,7 +40,8 @@ def smolagents(
     ``current_step().once``. ``current_step().ask`` fails the step with `NonRetryableError`.
 
     The model calls of the agent and its managed agents are charged, but not those that a tool makes itself. The attempt fails if any of
-    these agents reaches its step limit or receives a response that was cut off.
+    these agents meets an outage of its model or receives a response that was cut off. A step limit and a tool's `NonRetryableError` fail
+    the step without a retry.
 
     Args:
         make: Creates the agent for each attempt. An agent holds its conversation, so runs cannot share one.
@@ -65,23 +66,26 @@ def smolagents(
 
 def _instrumented(original: MultiStepAgent, attempt: AgentAttempt) -> MultiStepAgent:
     def out_of_steps(*_: Any, **__: Any) -> NoReturn:
-        raise attempt.fail(AgentUnfinished(f"The agent {original.name or type(original).__name__!r} reached its step limit (max_steps)."))
+        raise attempt.fail(limit_error(f"The agent {original.name or type(original).__name__!r}", "max_steps"))
 
     agent = copy.copy(original)
     agent.model = _metered(original.model, attempt)
     agent.managed_agents = {name: _instrumented(managed, attempt) for name, managed in original.managed_agents.items()}
     agent.provide_final_answer = out_of_steps
+    if hasattr(agent, "execute_tool_call"):
+        agent.execute_tool_call = attempt.watching_tool()(partial(type(original).execute_tool_call, agent))
     if isinstance(getattr(agent, "python_executor", None), LocalPythonExecutor):
-        agent.python_executor = _with_context(agent.python_executor)
+        agent.python_executor = _with_context(agent.python_executor, attempt)
     return agent
 
 
-def _with_context(original: LocalPythonExecutor) -> LocalPythonExecutor:
+def _with_context(original: LocalPythonExecutor, attempt: AgentAttempt) -> LocalPythonExecutor:
     """Return an executor whose tools see the step. It runs code in a thread that does not inherit context variables."""
     context, executor = contextvars.copy_context(), copy.copy(original)
 
     def call(tool: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return context.copy().run(tool, *args, **kwargs)
+        with attempt.watching_tool():
+            return context.copy().run(tool, *args, **kwargs)
 
     def bound(tools: dict[str, Any]) -> dict[str, Any]:
         return {name: partial(call, tool) if callable(tool) and not isinstance(tool, type) else tool for name, tool in tools.items()}
@@ -95,7 +99,8 @@ def _metered(model: Any, attempt: AgentAttempt) -> Any:
     def generate(*args: Any, **kwargs: Any) -> Any:
         attempt.check()
         call = _call_of(model)
-        message = model.generate(*args, **kwargs)
+        with attempt.watching_model():
+            message = model.generate(*args, **kwargs)
         call.observe(message.raw)
         if message.token_usage is not None:
             call.count(message.token_usage.input_tokens, message.token_usage.output_tokens)
@@ -106,9 +111,10 @@ def _metered(model: Any, attempt: AgentAttempt) -> Any:
     def generate_stream(*args: Any, **kwargs: Any) -> Iterator[Any]:
         attempt.check()
         call, used = _call_of(model), []
-        for delta in _observed(model, call).generate_stream(*args, **kwargs):
-            used += [delta.token_usage] if delta.token_usage is not None else []
-            yield delta
+        with attempt.watching_model():
+            for delta in _observed(model, call).generate_stream(*args, **kwargs):
+                used += [delta.token_usage] if delta.token_usage is not None else []
+                yield delta
         call.count(sum(one.input_tokens for one in used), sum(one.output_tokens for one in used))
         call.finish(attempt)
         attempt.check()

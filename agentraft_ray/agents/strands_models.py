@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 
 from strands.types.exceptions import ModelThrottledException
 
-from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.outages import outage_of
 
@@ -21,7 +21,6 @@ Chunk = dict[str, Any]
 Request = Callable[[], Awaitable[dict[str, Any]]]
 """A function that calls a model and returns the response as plain data."""
 
-_CUT_OFF = frozenset({"max_tokens", "model_context_window_exceeded", "content_filtered", "refusal"})
 _PROVIDERS = {"openai_responses": "openai", "gemini": "google", "litellm": ""}
 _DELTA_PATHS = (("text",), ("toolUse", "input"), ("reasoningContent", "text"))
 
@@ -86,7 +85,7 @@ async def _request(model: Any, args: tuple[Any, ...], kwargs: dict[str, Any], *,
     is_cancelled = kwargs.get("cancel_signal") is not None and kwargs["cancel_signal"].is_set()
     if reason is None and _strands_module(model) and not is_cancelled:
         raise AgentUnfinished(f"The response of {_model_id(model)} ended without a stop reason.")
-    if reason in _CUT_OFF and not is_auxiliary:
+    if reason in CUT_OFF_REASONS and not is_auxiliary:
         raise AgentUnfinished(f"The response of {_model_id(model)} was cut off: {reason}.")
     return {"chunks": _merged(chunks), "model_state": model_state}
 
