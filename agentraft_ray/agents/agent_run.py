@@ -27,7 +27,7 @@ from weakref import WeakValueDictionary
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.checkpoint.codec import decode_output
-from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
+from agentraft_ray.errors import AgentRaftError, CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import CallRecorded
@@ -38,7 +38,7 @@ from agentraft_ray.runtime.journal.questions import checked_question
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments
 
-__all__ = ["LOST_RESULT", "AgentRun", "Turn", "as_json", "describe_effects", "enclosing_run", "label"]
+__all__ = ["LOST_RESULT", "AgentRun", "Turn", "as_json", "check_tool_names", "describe_effects", "enclosing_run", "label", "unwrap_failure"]
 
 T = TypeVar("T")
 
@@ -175,6 +175,10 @@ class AgentRun:
         failures = digest_of_parts(*sorted(self._failures))
         self._turns += 1
         return Turn(self, self._scope.child(b"turn %d" % self._turns, failures, is_turn=True), is_first=self._turns == 1)
+
+    def discard_answer(self) -> None:
+        """Make the retry continue from the last effect. Call this before raising the framework's own rejection of the final answer."""
+        self.journal.execution.blame_results()
 
     async def fail(self, error: BaseException) -> NoReturn:
         """End the attempt with `error` from outside the framework, which therefore cannot catch it."""
@@ -341,10 +345,40 @@ class Turn:
             raise
         except (CallFailed, NonRetryableError) as failure:
             self._run._failures.append(scope.path)
-            error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
-        if any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error)):
+            error, is_final = unwrap_failure(failure)
+        if is_final:
             await self._run.fail(error)
         raise error  # outside the handler, so that its own cause and context stay intact
+
+
+def check_tool_names(effects: Collection[str], repeatable: Collection[str], known: Collection[str] | None, advice: str = "") -> None:
+    """Check the `effects` and `repeatable` arguments of an adapter.
+
+    Args:
+        effects: The value of ``effects=``.
+        repeatable: The value of ``repeatable=``.
+        known: The names of all tools, or None if some are known only at run time.
+        advice: A sentence that ends the error about an unknown name.
+
+    Raises:
+        InvalidConfig: An argument is not a collection of names, or a name is not in `known`.
+    """
+    for option, names in (("effects", effects), ("repeatable", repeatable)):
+        if isinstance(names, str):
+            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
+        for name in names:
+            if not isinstance(name, str):
+                raise InvalidConfig(f"{option} must be a collection of tool names, got a {type(name).__name__} in it. Pass the name.")
+        if known is not None and (unknown := sorted(set(names) - set(known))):
+            raise InvalidConfig(f"{option} must name tools of the agent ({', '.join(sorted(known))}), got {unknown}. {advice}".rstrip())
+
+
+def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:
+    """Return the exception of a failed call as the framework expects it, and whether it must fail the step instead."""
+    error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
+    if isinstance(error, PayloadTooLarge):  # the call has succeeded, and a repeat would only pay for it again
+        return NonRetryableError(f"PayloadTooLarge: {error}"), True
+    return error, any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error))
 
 
 def describe_effects(records: list[CallRecorded]) -> str:

@@ -26,7 +26,7 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray.agents.adapter import describe_rejection, step_function
-from agentraft_ray.agents.agent_run import AgentRun, describe_effects
+from agentraft_ray.agents.agent_run import AgentRun, check_tool_names, describe_effects
 from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
 from agentraft_ray.agents.langgraph_hooks import install_hooks
 from agentraft_ray.agents.langgraph_interrupts import NegativeAnswer
@@ -219,12 +219,8 @@ def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object,
 def _check_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str]) -> None:
     nodes = [node.bound for one in graphs_within(graph) for node in one.nodes.values()]
     tools = {name: tool for node in nodes if isinstance(node, ToolNode) for name, tool in node.tools_by_name.items()}
-    for option, names in (("effects", effects), ("repeatable", repeatable)):
-        if isinstance(names, str):
-            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
-        unknown = sorted(set(names) - set(tools))
-        if unknown and is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values())):
-            raise InvalidConfig(f"{option} must name tools of the agent ({', '.join(sorted(tools))}), got {unknown}.")
+    is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
+    check_tool_names(effects, repeatable, tools if is_complete else None)
 
 
 def _may_run_other_tools(tool: Any) -> bool:

@@ -15,14 +15,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NoReturn, TypeVar
 
 from agentraft_ray.agents.adapter import running_step
-from agentraft_ray.agents.agent_run import AgentRun, as_json
+from agentraft_ray.agents.agent_run import AgentRun, as_json, unwrap_failure
 from agentraft_ray.agents.langgraph_values import GraphCodec
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.runtime.journal.bridges import run_blocking
 from agentraft_ray.runtime.journal.call import CallSpec
 from agentraft_ray.runtime.journal.effects import EffectSpec
-from agentraft_ray.runtime.journal.failures import explicit_causes
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 
 __all__ = ["Frame", "GraphRun", "Original", "call_key", "current_frame", "has_event_loop", "note_started", "resolved", "setting"]
@@ -59,8 +58,8 @@ class GraphRun:
         try:
             return await resolved(self.journal.invoke(scope, spec, effect))
         except (CallFailed, NonRetryableError) as failure:
-            error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
-        if any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error)):
+            error, is_final = unwrap_failure(failure)
+        if is_final:
             self.fail(error)
         raise error  # outside the handler, so that its own cause and context stay intact
 

@@ -17,7 +17,7 @@ from agents import Agent, AgentOutputSchema, AgentOutputSchemaBase, FunctionTool
 from agents.run import DEFAULT_MAX_TURNS
 
 from agentraft_ray.agents.adapter import step_function
-from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
 from agentraft_ray.agents.openai_run import SdkRun, StepSettings, check_agent, check_options, handoff_target, install_runner
 from agentraft_ray.agents.openai_tools import awaited
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
@@ -127,6 +127,9 @@ async def _final_output(
                 await run.decide(result.interruptions, state.approve, state.reject)
                 result = await run_once(start, state, **copies)
             return result.final_output
+    except agents.OutputGuardrailTripwireTriggered:
+        run.journal.discard_answer()
+        raise
     except agents.MaxTurnsExceeded as error:
         raise NonRetryableError(f"Agent {agent.name!r} did not finish: {error}. Raise max_turns= if it needs more turns.") from error
     except agents.InputGuardrailTripwireTriggered as error:
@@ -164,12 +167,8 @@ def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeata
         check_agent(agent)
         known |= {tool.qualified_name for tool in agent.tools if isinstance(tool, FunctionTool)}
         known |= {handoff.tool_name for handoff in agent.handoffs if not isinstance(handoff, Agent)}
-    for option, names in (("effects", effects), ("repeatable", repeatable)):
-        if isinstance(names, str):
-            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
-        unknown = sorted(set(names) - known)
-        if unknown and not any(agent.mcp_servers for agent in reachable):  # the tools of a server are only known at run time
-            raise InvalidConfig(f"{option} must contain names of the agent's tools {sorted(known)}, got {unknown}.")
+    advice = "In an agent that a tool starts with Runner, use current_step().once()."
+    check_tool_names(effects, repeatable, None if any(agent.mcp_servers for agent in reachable) else known, advice)
 
 
 def _output_type(agent: Agent[Any]) -> Any:

@@ -57,7 +57,8 @@ def check_options(config: RunConfig, session: object, conversation_id: object) -
         if value is not None:
             raise InvalidConfig(
                 f"{name}= is not supported in a step, because replayed and rejected turns would be added to the conversation. "
-                "Return the earlier messages from prompt=, and save the new ones in a later step."
+                "Load the history in an earlier step, return it from prompt= together with the new message, and save the question and "
+                "the answer in a later step with ctx.once(). The documentation of the OpenAI Agents SDK adapter has an example."
             )
     if config.sandbox is not None:
         raise InvalidConfig("RunConfig.sandbox is not supported in a step, because a sandbox cannot be replayed. Use function tools.")

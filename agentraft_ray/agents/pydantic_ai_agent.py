@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, WrapperCapability
-from pydantic_ai.exceptions import RunCancelled, RunTimedOut, UsageLimitExceeded
+from pydantic_ai.exceptions import RunCancelled, RunTimedOut, UnexpectedModelBehavior, UsageLimitExceeded
 from pydantic_ai.messages import BinaryContent, ModelMessage, ModelMessagesTypeAdapter, UserContent
 from pydantic_ai.models import Model
 from pydantic_ai.output import OutputSpec, PendingModelResponse
@@ -18,7 +18,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_ai.usage import UsageLimits
 
 from agentraft_ray.agents.adapter import step_function
-from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.pydantic_ai_capability import Journaled, check_capability, install_sub_agent_hook
 from agentraft_ray.agents.pydantic_ai_outputs import annotation_of, possible_outputs
@@ -95,12 +95,14 @@ def pydantic_ai(
         raise InvalidConfig("output_type must not include PendingModelResponse, because a step commits only finished outputs. Remove it.")
     for capability in (agent.root_capability, *capabilities):
         capability.apply(check_capability)
-    _check_tool_names({"effects": effects, "repeatable": repeatable}, _tool_names([agent, *sub_agents], toolsets, capabilities))
+    advice = "For a tool of an agent that another tool starts, list that agent in sub_agents=."
+    check_tool_names(effects, repeatable, _tool_names([agent, *sub_agents], toolsets, capabilities), advice)
     install_sub_agent_hook()
 
     async def run(ctx: StepContext) -> Any:
         state = AgentState.create(deps, ctx, "deps")
-        journaled = Journaled(AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable), state, output_spec)
+        journal = AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable)
+        journaled = Journaled(journal, state, output_spec)
         try:
             with journaled.covering_sub_agents():
                 history = await _load_history(message_history, ctx)
@@ -121,6 +123,10 @@ def pydantic_ai(
                     event_stream_handler=event_stream_handler,
                     infer_name=False,
                 )
+        except UnexpectedModelBehavior as error:
+            if error.message.startswith("Exceeded maximum output retries"):
+                journal.discard_answer()
+            raise
         except RunTimedOut:
             raise
         except (UsageLimitExceeded, RunCancelled) as error:
@@ -169,14 +175,3 @@ def _may_change_tools(capability: AbstractCapability[Any]) -> bool:
         return False
     hooks = ("for_run", "get_toolset", "get_wrapper_toolset")
     return isinstance(capability, WrapperCapability) or any(getattr(kind, hook) is not getattr(AbstractCapability, hook) for hook in hooks)
-
-
-def _check_tool_names(options: dict[str, Collection[str]], known: set[str] | None) -> None:
-    for option, names in options.items():
-        if isinstance(names, str):
-            raise InvalidConfig(f"{option} must be a collection of tool names, got the string {names!r}. Pass [{names!r}].")
-        if known is not None and (unknown := sorted(set(names) - known)):
-            raise InvalidConfig(
-                f"{option} must name tools of the agent ({', '.join(sorted(known))}), got {', '.join(unknown)}. "
-                "For a tool of an agent that another tool starts, list that agent in sub_agents=."
-            )

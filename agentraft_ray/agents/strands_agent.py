@@ -32,11 +32,12 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
 from agentraft_ray.agents.adapter import running_step, step_function
+from agentraft_ray.agents.agent_run import check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState, takes_context
 from agentraft_ray.agents.strands_conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents.strands_models import was_blocked
-from agentraft_ray.errors import InvalidPipeline, NonRetryableError
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["strands"]
@@ -93,18 +94,16 @@ def strands(
         A step function whose output is the structured output, or else the text of the last message.
 
     Raises:
-        InvalidPipeline: `make_agent` is not a regular function.
+        InvalidConfig: `make_agent` is not a regular function, or `effects` or `repeatable` is not a collection of names.
     """
     if isinstance(make_agent, Agent) or not inspect.isroutine(getattr(make_agent, "func", make_agent)):
-        raise InvalidPipeline(
+        raise InvalidConfig(
             f"make_agent must be a function that returns a new Agent, got {type(make_agent).__name__}. A Strands agent holds its "
             "conversation, so runs cannot share one. Write strands(lambda: Agent(...))."
         )
     if inspect.iscoroutinefunction(make_agent):
-        raise InvalidPipeline("make_agent must be a regular function, got an async function. Remove 'async'; it runs in a thread.")
-    for option, names in (("effects", effects), ("repeatable", repeatable)):
-        if isinstance(names, str):
-            raise InvalidPipeline(f"{option} must be a collection of tool names, got the string {names!r}. Write {option}=[{names!r}].")
+        raise InvalidConfig("make_agent must be a regular function, got an async function. Remove 'async'; it runs in a thread.")
+    check_tool_names(effects, repeatable, None)
     factory: Callable[..., Any] = make_agent
     needs_context = takes_context(factory, "make_agent")
     settings = StrandsSettings(frozenset(effects), frozenset(repeatable), dict(answers or {}), has_limits=bool(limits))

@@ -23,11 +23,11 @@ from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray.agents.adapter import AgentUnfinished
-from agentraft_ray.agents.agent_run import AgentRun, Turn
+from agentraft_ray.agents.agent_run import AgentRun, Turn, check_tool_names
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
-from agentraft_ray.errors import AgentRaftError, NonRetryableError
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["Conversation", "StrandsSettings", "Team"]
@@ -155,12 +155,11 @@ class Team:
         for tool in tools:
             if _is_sub_agent(tool):
                 self._member(tool.agent)
-        names = {tool.tool_name for tool in tools}
-        if unknown := (self.settings.effects | self.settings.repeatable) - names:
-            raise NonRetryableError(
-                f"effects and repeatable must name tools of the agents that make_agent creates ({', '.join(sorted(names))}), "
-                f"got {sorted(unknown)}. In other tools, use current_step().once()."
-            )
+        advice = "In an agent that make_agent does not create, use current_step().once()."
+        try:
+            check_tool_names(self.settings.effects, self.settings.repeatable, {tool.tool_name for tool in tools}, advice)
+        except InvalidConfig as error:
+            raise NonRetryableError(str(error)) from None
 
     async def close(self) -> None:
         """Release the tool providers of the factory's agents, such as MCP clients, unless a tool still needs them."""

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from agentraft_ray.protocol import budget, outage
 from agentraft_ray.protocol.attempt import Attempt, Phase, RunningEffect
+from agentraft_ray.protocol.journal import WHOLE_STEP
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, KnownEffect, Replay, StepCalled
 from agentraft_ray.protocol.records import CallRecorded, CallsForgotten, Wait
 from agentraft_ray.protocol.run import Run
@@ -147,4 +148,5 @@ def forget_after_failure(run: Run, attempt: Attempt, cause: FailureCause, messag
         return
     has_raised = history.cause == cause.value and history.outage is None
     is_repeated = has_raised and (message == history.message or not journal.has_progressed)
-    run.persist(CallsForgotten(attempt.step, causes, run.now, rewinds=is_repeated or cause is FailureCause.NO_MAJORITY))
+    rewinds = is_repeated or cause is FailureCause.NO_MAJORITY or WHOLE_STEP in causes
+    run.persist(CallsForgotten(attempt.step, causes, run.now, rewinds=rewinds))

@@ -13,9 +13,11 @@ from typing import NamedTuple
 from agentraft_ray.protocol.messages import ReplayEntry
 from agentraft_ray.protocol.records import CallRecorded
 
-__all__ = ["SEGMENT_BYTES", "Journal", "enclosing_paths"]
+__all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
 SEGMENT_BYTES = 12
+WHOLE_STEP = b""
+"""The path of the step itself. Among the causes of a failure, it makes the retry start after the last effect."""
 
 
 def enclosing_paths(path: bytes) -> Iterator[bytes]:

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from pydantic_ai import Agent, ModelRetry, Tool
+from pydantic_ai import Agent, ModelRetry, RunContext, Tool
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelMessage
 
-from agentraft_ray import ErrorType, Pipeline, Step, StepContext, VerificationResult, wrap
-from agentraft_ray.agents import pydantic_ai
+from agentraft_ray import ErrorType, Limits, Pipeline, Step, StepContext, VerificationResult, wrap
+from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.pipeline import StepFunction
@@ -295,3 +295,46 @@ async def test_rate_limit_at_turn_30_repeats_no_call_and_does_not_restart_the_st
     assert result.output == "done"
     assert [len(request) for request in requests] == [*range(1, 31), *range(30, 37)]
     assert (len(starts), len(looks), result.cost.tokens) == (1, 35, 36 * TOKENS)
+
+
+async def test_concurrent_sub_agents_change_the_state_one_at_a_time() -> None:
+    async def add(ctx: RunContext[list[str]], item: str) -> None:
+        ctx.deps.append(item)
+        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        ctx.deps.append(item)
+
+    async def shop(ctx: RunContext[list[str]]) -> str:
+        helpers = [Agent(scripted([], [("add", {"item": item})]), tools=[add]) for item in "ab"]
+        await asyncio.gather(*(helper.run("Go", deps=ctx.deps) for helper in helpers))
+        return "".join(ctx.deps)
+
+    model = model_of(lambda messages: transcript(messages)[-1] if len(messages) > 1 else [("shop", {})], [])
+    step = pydantic_ai(Agent(model, tools=[shop]), deps=lambda _: [])
+    assert (await check_replay(lambda store: coordinator_of(step, store), TASK)).result.output == "aabb"
+
+
+async def test_exhausted_output_retries_lead_to_a_new_answer() -> None:
+    answers, judged = iter(["bad", "good"]), []
+    agent = Agent(model_of(lambda _: next(answers), []), retries=0)
+
+    @agent.output_validator
+    def check(text: str) -> str:
+        judged.append(text)
+        if text == "bad":
+            raise ModelRetry("Try again.")
+        return text
+
+    result = await run_step(pydantic_ai(agent))
+    assert (result.output, result.steps[0].attempts, judged) == ("good", 2, ["bad", "good"])
+
+
+async def test_result_that_is_too_large_fails_the_step_at_once() -> None:
+    downloads: list[int] = []
+
+    async def download() -> str:
+        downloads.append(1)
+        return "x" * (Limits().payload_bytes_max + 1)
+
+    result = await run_step(pydantic_ai(Agent(scripted([], [("download", {})]), tools=[download])))
+    assert "the result of 'download' must be at most" in str(result.error)
+    assert downloads == [1]

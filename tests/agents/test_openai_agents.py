@@ -354,6 +354,27 @@ async def test_context_changes_are_restored() -> None:
     assert "['a', 'b', 'c']" in await check_exact(backend, agent_of(backend, tools=[add, sub]), context=Cart, crashes=False)
 
 
+@pytest.mark.parametrize("is_own_context", [False, True])
+async def test_concurrent_sub_agents_change_the_context_one_at_a_time(is_own_context: bool) -> None:
+    @function_tool
+    async def put(ctx: RunContextWrapper[Cart], item: str) -> None:
+        ctx.context.items.append(item)
+        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        ctx.context.items.append(item)
+
+    @function_tool
+    async def shop(ctx: RunContextWrapper[Cart]) -> str:
+        cart = Cart() if is_own_context else ctx.context
+        await asyncio.gather(
+            *(Runner.run(agent_of(backend, name, tools=[put]), "Go", context=cart, run_config=NO_TRACING) for name in "ab")
+        )
+        return "".join(cart.items).replace("bbaa", "aabb")  # either sub-agent may be first
+
+    backend = Backend(steps(main=[("shop", {})], a=[("put", {"item": "a"})], b=[("put", {"item": "b"})]))
+    replayed = await check_replay(maker(openai_agents(agent_of(backend, tools=[shop]), context=Cart)), Task("Go"))
+    assert "aabb" in replayed.result.output
+
+
 async def test_shared_context_must_not_change() -> None:
     backend = Backend(steps(main=[("add", {"item": "a"})]))
     assert "shared by all runs" in str((await run(openai_agents(agent_of(backend, tools=[add]), context=Cart()))).error)
@@ -490,7 +511,8 @@ async def test_invalid_typed_output_is_requested_again() -> None:
 async def test_tripped_output_guardrail_leads_to_a_new_answer() -> None:
     backend = Backend(fails_once(steps(), Say("rude"), lambda _: True))
     guardrail = agents.OutputGuardrail(lambda ctx, agent, text: actions.append(text) or GuardrailFunctionOutput(None, text == "rude"))
-    assert (await run(openai_agents(agent_of(backend, output_guardrails=[guardrail])))).output == "main: []"
+    result = await run(openai_agents(agent_of(backend, output_guardrails=[guardrail])))
+    assert (result.output, result.steps[0].attempts) == ("main: []", 2)
     assert actions == ["rude", "main: []"]
 
 
@@ -670,7 +692,7 @@ async def test_replayed_calls_are_not_traced_again(spans: list[str]) -> None:
         ({}, {"session": object()}, "session= is not supported"),
         ({}, {"conversation_id": "conv_1"}, "conversation_id= is not supported"),
         ({}, {"run_config": RunConfig(sandbox={})}, "sandbox is not supported"),
-        ({"tools": [pay]}, {"effects": ["pya"]}, r"tools \['pay'\], got \['pya'\]"),
+        ({"tools": [pay]}, {"effects": ["pya"]}, r"tools of the agent \(pay\), got \['pya'\]"),
         ({"tools": [pay]}, {"repeatable": "pay"}, "collection of tool names"),
         ({"tools": [agents.ShellTool(executor=lambda request: "")]}, {}, "got ShellTool"),
         ({"handoffs": [Agent("b", tools=[agents.LocalShellTool(lambda request: "")])]}, {}, "got LocalShellTool"),
@@ -682,6 +704,20 @@ async def test_replayed_calls_are_not_traced_again(spans: list[str]) -> None:
 def test_unsupported_configuration(agent_options: dict[str, Any], options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfig, match=message):
         openai_agents(Agent("a", **agent_options), **options)
+
+
+async def test_documented_replacement_for_a_session() -> None:
+    page = Path(__file__).parents[2] / "docs/frameworks/openai-agents.md"
+    backend = Backend(steps())
+    example: dict[str, Any] = {"model": backend.model}
+    exec(page.read_text().split("```python")[1].split("```")[0].replace('"concierge"', '"concierge", model=model'), example)
+    verifier = CallableVerifier(lambda request: (reject_first if request.step.name == "reply" else accept)(request))
+    async with wrap(example["pipeline"], verifier=verifier, store="memory") as coordinator:
+        answers = [(await coordinator.run(Task(goal))).output for goal in ("One", "Two")]
+    saved = [item["content"] for item in await example["session"].get_items()]
+    example["session"].close()
+    assert saved == ["One", answers[0], "Two", answers[1]]
+    assert [item["content"] for item in backend.asked[2].items] == saved[:3]
 
 
 async def test_session_of_a_sub_agent_fails_the_step() -> None:

@@ -703,7 +703,8 @@ async def test_cancelled_run_is_final(log: list[Any]) -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"effects": ["ad"]}, r"effects must name tools of the agent \(add\), got ad"),
+        ({"effects": ["ad"]}, r"effects must name tools of the agent \(add\), got \['ad'\]"),
+        ({"effects": [add], "toolsets": [FunctionToolset([add]).prefixed("cart")]}, "got a function in it"),
         ({"repeatable": "add"}, "repeatable must be a collection"),
         ({"output_type": [str, PendingModelResponse]}, "PendingModelResponse"),
         ({"capabilities": [OpenAICompaction(message_count_threshold=3)]}, "OpenAICompaction must be stateful"),

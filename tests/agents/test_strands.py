@@ -33,7 +33,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.agents import current_step, strands
-from agentraft_ray.errors import InvalidPipeline
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.protocol import outage
 from agentraft_ray.testing.crashes import CrashingHost
 from agentraft_ray.testing.model_server import Reply
@@ -712,7 +712,7 @@ async def test_interrupted_sub_agent_reports_last_as_in_strands(provider: Provid
 
 
 async def test_agent_instance_is_rejected(provider: Provider) -> None:
-    with pytest.raises(InvalidPipeline, match="must be a function that returns a new Agent, got Agent"):
+    with pytest.raises(InvalidConfig, match="must be a function that returns a new Agent, got Agent"):
         strands(agent_of(provider.bedrock()))
 
 

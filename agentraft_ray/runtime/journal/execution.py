@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import Outage
 from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.protocol.journal import WHOLE_STEP
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, Wait
@@ -134,6 +135,7 @@ class Execution:
         self._failures: list[_Failure] = []  # in the order in which step code received them
         self._handled = 0  # how many of them step code has continued after
         self._succeeded: set[str] = set()
+        self._blames_results = False
         self._has_warned = False
         self._replayed_s = 0.0  # the original duration of the replayed calls
         self._suspension: asyncio.TimerHandle | None = None
@@ -372,10 +374,15 @@ class Execution:
         """Note that step code receives `error` from the call at `path`."""
         self._failures.append(_Failure(path, error, outage, inner_paths))
 
+    def blame_results(self) -> None:
+        """Note that the step is about to fail because of results that it received, so that a retry must not replay them."""
+        self._blames_results = True
+
     def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
         """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them.
 
         A failure counts if it is a cause of `error`, or if the step has made no call since. An outage is only caused by outages.
+        After `blame_results`, the paths include `WHOLE_STEP`.
         """
         chain = {id(cause) for cause in explicit_causes(error)}
         paths: list[bytes] = []
@@ -383,6 +390,8 @@ class Execution:
             is_suspect = index >= self._handled or id(failure.error) in chain
             if failure.path and ((is_suspect and (failure.outage is not None or not is_outage)) or (paths and failure.error is None)):
                 paths += (*failure.inner_paths, failure.path)
+        if self._blames_results and not is_outage:
+            paths.append(WHOLE_STEP)
         return tuple(dict.fromkeys(paths))
 
     def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
