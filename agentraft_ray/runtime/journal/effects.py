@@ -173,7 +173,7 @@ class EffectCall(_RunOnce):
                 if self.effect.is_idempotent or _was_not_sent(result.outage):
                     await self.wait_out(result, backoff)
             elif result.is_running:
-                if self.history.started.get(self.effect.id) in self.scope.lineage():
+                if any(outer is self.history.started.get(self.effect.id) for outer in self.scope.lineage()):
                     raise NonRetryableError(f"the effect {self.spec.name!r} was requested inside itself. Give each effect its own name.")
                 await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
             else:

@@ -454,9 +454,23 @@ class Execution:
         self._paused[scope] = pause
         self._consider_suspending()
         try:
+            if len(self._paused) == 1:
+                await self.sleep(self.limits.replay_idle_s * _BUSY_IDLE_FACTOR)
+                self._warn_not_suspended()
             await self.stop()
         finally:
             del self._paused[scope]
+
+    def _warn_not_suspended(self) -> None:
+        if not self._running.isdisjoint(self._innermost_calls() - self._paused.keys()):
+            ctx = self.host.ctx
+            _log.warning(
+                "run %s: step %r cannot be suspended yet, because another of its calls is still running. If that call waits for a lock or "
+                "semaphore that the blocked call holds, the step will hang. Acquire locks outside ctx.call().",
+                ctx.run_id,
+                ctx.step_name,
+                extra={"run_id": ctx.run_id},
+            )
 
     async def stop(self) -> NoReturn:
         """Block until the host ends the attempt. Step code never sees an exception that it could mistake for a failed call."""

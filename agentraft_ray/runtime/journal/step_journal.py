@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from agentraft_ray.checkpoint.codec import Codec, encode_output
 from agentraft_ray.errors import InvalidPipeline, NonRetryableError, OutputNotEncodable
 from agentraft_ray.identity import digest, digest_of_parts, idempotency_key
-from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.pipeline import Pipeline, StepContext, Task
 from agentraft_ray.protocol.messages import InnerCall, Replay
 from agentraft_ray.protocol.records import CallRecorded, Question
 from agentraft_ray.runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
@@ -25,6 +25,7 @@ from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import plain_text
+from agentraft_ray.telemetry.logs import running_step
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments"]
@@ -178,6 +179,11 @@ class StepJournal:
         execution = self.execution
         if execution.is_closed and not any(outer.is_effect for outer in scope.lineage()):
             raise AttemptOver
+        caller = running_step.get()
+        if isinstance(caller, StepContext) and caller.task.parent == self._ctx.run_id:  # a question there would hang both runs
+            raise NonRetryableError(
+                f"step {caller.step_name!r} of a child run used the context of its parent. Use the context that is passed to that step."
+            )
         self._count += 1
         if self._count > (limit := execution.limits.step_calls_max):
             message = (

@@ -155,3 +155,13 @@ async def test_invalid_child_does_not_break_closing() -> None:
         return await ctx.run(Pipeline([Step("write", lambda _: "a summary", isolate="process")]), Task("Summarize"), returns=str)
 
     assert "isolate=" in str((await run_with_answers(coordinator_for(step))).error)
+
+
+async def test_child_cannot_use_the_context_of_its_parent() -> None:
+    async def step(ctx: StepContext) -> str:
+        async def ask(_: StepContext) -> str:
+            return await ctx.ask("Which desk?")
+
+        return await ctx.run(Pipeline([ask]), Task("Buy"), returns=str)
+
+    assert "used the context of its parent" in str((await run_with_answers(coordinator_for(step))).error)

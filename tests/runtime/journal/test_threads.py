@@ -81,3 +81,15 @@ async def test_special_exception_in_a_thread_fails_the_call(caller: str, error: 
 
     step: Any = {"async": async_step, "sync": sync_step, "own loop": own_loop}[caller]
     assert (await run_with_answers(coordinator_for(step))).output == "handled"
+
+
+async def test_warning_names_a_step_that_cannot_be_suspended(caplog: pytest.LogCaptureFixture) -> None:
+    async def is_blocked_until_the_warning() -> None:
+        while "step 'step' cannot be suspended yet" not in caplog.text:
+            await asyncio.sleep(0.01)
+
+    async def step(ctx: StepContext) -> str:
+        return (await asyncio.gather(ctx.ask("Which desk?"), ctx.call(is_blocked_until_the_warning, name="blocked")))[0]
+
+    result = await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.01}))
+    assert result.status == "waiting"
