@@ -15,17 +15,15 @@ never digested, so a timestamp in the instructions does not invalidate the journ
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import json
-import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol, TypeVar
-from weakref import WeakValueDictionary
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
+from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import AgentRaftError, CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.identity import digest_of_parts
@@ -46,7 +44,6 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of `Turn.tool` if a human confirms an effect whose result was lost."""
 
 _MAX_RECEIPT_CHARS = 2_000
-_nesting = threading.Lock()  # a call may start sub-agents from several threads
 _enclosing: ContextVar[AgentRun | None] = ContextVar("agentraft_agent_run", default=None)
 
 
@@ -70,28 +67,6 @@ class _Shared:
     effects: frozenset[str]
     repeatable: frozenset[str]
     snapshot: bytes | None = None
-
-
-class _ToolLock:
-    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on loops of their own."""
-
-    def __init__(self) -> None:
-        self._guard = threading.Lock()
-        self._last: concurrent.futures.Future[None] = concurrent.futures.Future()  # done when the latest holder has left
-        self._last.set_result(None)
-
-    @contextlib.asynccontextmanager
-    async def held(self) -> AsyncIterator[None]:
-        released: concurrent.futures.Future[None] = concurrent.futures.Future()
-        released.set_running_or_notify_cancel()  # a waiter that is cancelled must not cancel it
-        with self._guard:
-            previous, self._last = self._last, released
-        try:
-            if not previous.done():
-                await asyncio.wrap_future(previous)
-            yield
-        finally:
-            previous.add_done_callback(lambda _: released.set_result(None))
 
 
 class _StateOfCall:
@@ -141,8 +116,8 @@ class AgentRun:
         self.journal: StepJournal = ctx.host.journal
         self._scope = self.journal.scope.child(b"agent", name.encode())
         self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
-        self._tool_lock = _ToolLock()
-        self._nested_locks: WeakValueDictionary[bytes, _ToolLock] = WeakValueDictionary()  # by the call that starts the sub-agents
+        self._tool_lock = ToolLock()
+        self._nested_locks = SubAgentLocks()
         self._is_main = True
         self._turns = 0
         self._failures: list[bytes] = []
@@ -151,13 +126,11 @@ class AgentRun:
     def nested(self, name: str, state: StateOfRun | None = None) -> AgentRun:
         """Return the run of another agent that the calling code starts, such as a sub-agent or a guardrail. It receives no hints.
 
-        It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools, because the
-        snapshot of one tool must not contain the unfinished changes of another.
+        It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
         run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable), False
-        with _nesting:
-            run._tool_lock = self._nested_locks.setdefault(self.journal.scope.path, run._tool_lock)
+        run._tool_lock = self._nested_locks.of(self.journal.scope)
         return run
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:

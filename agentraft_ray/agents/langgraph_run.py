@@ -49,9 +49,12 @@ class GraphRun:
         self.effects = effects
         self.on_outage = on_outage
         self.is_serial = is_serial
+        self._running: set[Scope] = set()  # the calls that may be changing the context
 
     async def call(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
         """Return the recorded or the new result of `spec.fn`, which is a coroutine function. Errors keep their own type."""
+        if self.is_serial and spec.state is not None:
+            spec = replace(spec, fn=self._watching_context(scope, spec.fn))
         if not has_event_loop():
             work = spec.fn
             spec = replace(spec, fn=lambda: run_blocking(work()))
@@ -62,6 +65,32 @@ class GraphRun:
         if is_final:
             self.fail(error)
         raise error  # outside the handler, so that its own cause and context stay intact
+
+    def _watching_context(self, scope: Scope, work: Original) -> Original:
+        """Return `work` with a check that the context does not change while calls that a node started concurrently overlap."""
+
+        def check(*, is_start: bool) -> None:
+            running = set(self._running)
+            overlaps = bool(running.difference(scope.lineage()))
+            # The capture at the start separates the changes that the enclosing call has made so far.
+            state = self.agent.track_state() if overlaps or (is_start and running) else None
+            if state is not None and state.capture() is not None and overlaps:
+                self.reject(
+                    "The context must not change while graphs or tools that a node started are running concurrently, because a replay "
+                    "cannot tell their changes apart. Await them one at a time, or make them nodes of the graph."
+                )
+
+        async def watched() -> Any:
+            check(is_start=True)
+            self._running.add(scope)
+            try:
+                result = await work()
+            finally:
+                self._running.discard(scope)
+            check(is_start=False)
+            return result
+
+        return watched
 
     def encode(self, value: Any, source: str) -> bytes:
         """Return a value as bytes, or fail the step."""

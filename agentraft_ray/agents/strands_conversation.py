@@ -24,6 +24,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.agent_run import AgentRun, Turn, check_tool_names
+from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
@@ -131,7 +132,9 @@ class Team:
         self.settings = settings
         self.main: Conversation | None = None
         self.permanent: list[Agent] = []
-        self._execution = ctx.host.journal.execution
+        self._journal = ctx.host.journal
+        self._execution = self._journal.execution
+        self._sub_agent_locks = SubAgentLocks()
         self._running_tools: set[_ToolCall] = set()
         self._is_over = False
         self._members: weakref.WeakKeyDictionary[Agent, _Member] = weakref.WeakKeyDictionary()
@@ -270,13 +273,16 @@ class Team:
             member.has_hooks = True
             _add_hooks(agent, member)
         if self.main is None and agent is getattr(self, "leader", None):
-            self.main = Conversation(self, agent, "main", ConversationState(agent, invocation_state, self.values, self.permanent))
+            state = ConversationState(agent, invocation_state, self.values, self.permanent)
+            self.main = Conversation(self, agent, "main", state, ToolLock())
             return self.main
         is_mutable = self.main is None or self.values.is_mutable
         values = AgentState(own_values(invocation_state), "invocation_state", dict if is_mutable else None)
         position = self.permanent.index(agent) if agent in self.permanent else ""  # parallel nodes of a graph may share a name
         state = ConversationState(agent, invocation_state, values, self.permanent)
-        return Conversation(self, agent, f"{agent.name} {position} {_place()}", state)
+        may_share_values = is_mutable and values.value.keys() - {"request_state"}
+        lock = self._sub_agent_locks.of(self._journal.scope) if may_share_values else ToolLock()
+        return Conversation(self, agent, f"{agent.name} {position} {_place()}", state, lock)
 
 
 def _add_hooks(agent: Agent, member: _Member) -> None:
@@ -317,7 +323,7 @@ class Conversation:
         was_denied: Whether a hook cancelled the invocation or its latest model call.
     """
 
-    def __init__(self, team: Team, agent: Agent, name: str, state: ConversationState) -> None:
+    def __init__(self, team: Team, agent: Agent, name: str, state: ConversationState, state_lock: ToolLock) -> None:
         self.state = state
         self.last_response: list[Chunk] = []
         self.was_denied = False
@@ -327,7 +333,7 @@ class Conversation:
         self._turn: Turn | None = None
         self._batch: Any = None
         self._calls: list[_ToolCall] = []
-        self._state_lock = asyncio.Lock()
+        self._state_lock = state_lock
 
     # --- hooks ---------------------------------------------------------------------------------------------------------------
 
@@ -406,7 +412,7 @@ class Conversation:
         """Enter a sub-agent in every replay, which rebuilds its conversation and its share of the limits from its own calls."""
         assert self._turn is not None
         shares_values = own_values(context.invocation_state).keys() - {"request_state"}
-        async with self._state_lock if shares_values else contextlib.nullcontext():
+        async with self._state_lock.held() if shares_values else contextlib.nullcontext():
             with self._turn.scope(f"sub-agent {call.index}"):
                 return [event async for event in proceed(context)]
 
@@ -419,7 +425,7 @@ class Conversation:
         events: list[Any] = []
         exception: Any = None
         try:
-            async with self._state_lock if call.uses_state else contextlib.nullcontext():
+            async with self._state_lock.held() if call.uses_state else contextlib.nullcontext():
                 result = await self._turn.tool(
                     call.index,
                     name,

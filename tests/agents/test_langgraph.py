@@ -435,6 +435,26 @@ async def test_context_changes_of_nodes_are_restored() -> None:
     assert (await check_exact(step_of(chain(fill, read, context=Cart), context=Cart, output="value"))).output == ["a"]
 
 
+@pytest.mark.parametrize("is_writing", [False, True])
+async def test_concurrent_inner_graphs_must_not_change_the_context(is_writing: bool) -> None:
+    both = asyncio.Barrier(2)
+
+    async def inner(state: State, runtime: Runtime[Cart]) -> None:
+        await both.wait()
+        runtime.context.items.extend(["inner"] * is_writing)
+
+    async def outer(state: State, runtime: Runtime[Cart]) -> State:
+        runtime.context.items.append("outer")
+        await asyncio.gather(*(chain(inner, context=Cart).ainvoke({"value": value}, context=runtime.context) for value in "ab"))
+        return {"value": runtime.context.items}
+
+    result = await run(step_of(chain(outer, context=Cart), context=Cart, output="value"))
+    if is_writing:
+        assert_final(result, "context must not change while graphs or tools")
+    else:
+        assert result.output == ["outer"]
+
+
 @pytest.mark.parametrize("is_array", [True, False])
 async def test_artifacts(provider: Provider, is_array: bool) -> None:
     class Table:

@@ -432,6 +432,29 @@ async def test_state_is_restored(provider: Provider) -> None:
     assert provider.server.asked[-1].system.endswith("False} [['a', 'b', 'c'], 3, ['a', 'b', 'c']]")
 
 
+async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider: Provider) -> None:
+    @tool(context=True)
+    async def put(item: str, tool_context: ToolContext) -> None:
+        """Put an item into the cart twice."""
+        tool_context.invocation_state["cart"].append(item)
+        await current_step().call(str, item, name="pause")  # the other sub-agent could run meanwhile
+        tool_context.invocation_state["cart"].append(item)
+
+    @tool(context=True)
+    async def shop(tool_context: ToolContext) -> None:
+        """Fill the cart."""
+        cart = tool_context.invocation_state["cart"]
+        await asyncio.gather(*(agent_of(model, put, role=role).invoke_async("Go.", invocation_state={"cart": cart}) for role in "ab"))
+        carts.add("".join(cart))
+
+    provider.scripts |= {"main": [calls("shop"), DONE], "a": [calls("put", item="a"), DONE], "b": [calls("put", item="b"), DONE]}
+    model = provider.bedrock()
+    carts: set[str] = set()
+    await check_replay(coordinator_of(strands(lambda: agent_of(model, shop), invocation_state=lambda: {"cart": []})), Task("Work."))
+    assert carts
+    assert carts <= {"aabb", "bbaa"}
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [
