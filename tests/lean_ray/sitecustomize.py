@@ -52,7 +52,7 @@ def enter_runtime_environment():
 
 
 def run_stand_in(role):
-    os.execv(sys.executable, [sys.executable, __file__.replace("sitecustomize.py", "agents.py"), role, *sys.argv])
+    os.execv(sys.executable, [sys.executable, __file__.replace("sitecustomize.py", "node_agents.py"), role, *sys.argv])
 
 
 class WithoutHelpers:

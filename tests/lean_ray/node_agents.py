@@ -1,4 +1,4 @@
-"""What runs instead of the two agents of a Ray node: `python agents.py ROLE ARGUMENTS...`; see `tests.lean_ray`."""
+"""What runs instead of the two agents of a Ray node: `python node_agents.py ROLE ARGUMENTS...`; see `tests.lean_ray`."""
 
 from __future__ import annotations
 
