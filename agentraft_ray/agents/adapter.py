@@ -16,6 +16,7 @@ from agentraft_ray.verifier.prices import load_catalogue
 __all__ = [
     "CUT_OFF_REASONS",
     "AgentUnfinished",
+    "awaited",
     "correction",
     "current_step",
     "describe_rejection",
@@ -82,6 +83,11 @@ def within(ctx: StepContext) -> Iterator[None]:
         yield
     finally:
         agent_step.reset(token)
+
+
+async def awaited(result: Any) -> Any:
+    """Return the result of a function that may be sync or async."""
+    return await result if inspect.isawaitable(result) else result
 
 
 def correction(ctx: StepContext) -> str | None:

@@ -25,7 +25,7 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
-from agentraft_ray.agents.adapter import describe_rejection, step_function
+from agentraft_ray.agents.adapter import awaited, describe_rejection, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_tool_names, describe_effects
 from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
 from agentraft_ray.agents.langgraph_hooks import install_hooks
@@ -101,7 +101,7 @@ def langgraph(
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if steps_max is not None:
             config["recursion_limit"] = steps_max
-        initial = with_stable_ids(_initial_state(prompt(ctx), messages), graph.channels, graph_run.seed, renew=True)
+        initial = with_stable_ids(_initial_state(await awaited(prompt(ctx)), messages), graph.channels, graph_run.seed, renew=True)
         # A graph around this run must not become the parent of this graph.
         with Frame(graph_run, is_graph_only=True).entered(), setting(var_child_runnable_config, None):
             final = await _invoke(graph, initial, config, state.value)

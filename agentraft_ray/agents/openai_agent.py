@@ -16,10 +16,9 @@ import agents
 from agents import Agent, AgentOutputSchema, AgentOutputSchemaBase, FunctionTool, RunConfig, RunErrorHandlers, RunHooks, StreamEvent
 from agents.run import DEFAULT_MAX_TURNS
 
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents.adapter import awaited, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
 from agentraft_ray.agents.openai_run import SdkRun, StepSettings, check_agent, check_options, handoff_target, install_runner
-from agentraft_ray.agents.openai_tools import awaited
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -96,7 +95,8 @@ def openai_agents(
         run = SdkRun(journal, state.value, StepSettings(frozenset(effects), default_config, live_trace))
         response_id = previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
         chaining = {"previous_response_id": response_id, "auto_previous_response_id": auto_previous_response_id}
-        return await _final_output(run, agent, _input(prompt(ctx)), {**options, **chaining, "run_config": own_config}, on_stream)
+        items = _input(await awaited(prompt(ctx)))
+        return await _final_output(run, agent, items, {**options, **chaining, "run_config": own_config}, on_stream)
 
     return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns)
 

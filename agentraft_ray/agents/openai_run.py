@@ -24,10 +24,10 @@ from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_
 from agents.tool_context import ToolContext
 from agents.tracing.scope import Scope as TraceScope
 
-from agentraft_ray.agents.adapter import AgentUnfinished, running_step
+from agentraft_ray.agents.adapter import AgentUnfinished, awaited, running_step
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.openai_model import JournaledProvider, JournaledSdkModel, Request
-from agentraft_ray.agents.openai_tools import JournaledTool, ToolCall, awaited, dump_value, load_value
+from agentraft_ray.agents.openai_tools import JournaledTool, ToolCall, dump_value, load_value
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.runtime.journal.failures import explicit_causes, is_final

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import inspect
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -30,13 +29,14 @@ from agents.tool import (
 from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
+from agentraft_ray.agents.adapter import awaited
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.state import LoadedClasses
 from agentraft_ray.checkpoint.codec import Codec
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.values.instances import Misfit
 
-__all__ = ["JournaledTool", "ToolCall", "awaited", "dump_value", "load_value"]
+__all__ = ["JournaledTool", "ToolCall", "dump_value", "load_value"]
 
 
 @dataclass(slots=True)
@@ -247,11 +247,6 @@ def _interruptions(context: ToolContext[Any]) -> list[ToolApprovalItem]:
     """Return the approvals that the sub-agent of a tool call is waiting for."""
     result = peek_agent_tool_run_result(context.tool_call, scope_id=get_agent_tool_state_scope(context))
     return list(getattr(result, "interruptions", ()))
-
-
-async def awaited(result: Any) -> Any:
-    """Return the result of a function that may be sync or async."""
-    return await result if inspect.isawaitable(result) else result
 
 
 def dump_value(value: Any) -> bytes | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import inspect
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any, TypeVar
 
@@ -17,7 +16,7 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 from pydantic_ai.usage import UsageLimits
 
-from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.agents.adapter import awaited, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.pydantic_ai_capability import Journaled, check_capability, install_sub_agent_hook
@@ -107,7 +106,7 @@ def pydantic_ai(
             with journaled.covering_sub_agents():
                 history = await _load_history(message_history, ctx)
                 result = await agent.run(
-                    _user_prompt(prompt_parts(ctx) if prompt is None else prompt(ctx)),
+                    _user_prompt(prompt_parts(ctx) if prompt is None else await awaited(prompt(ctx))),
                     deps=state.value,
                     message_history=history,
                     conversation_id=None if history else ctx.attempt_key,
@@ -149,8 +148,7 @@ async def _load_history(source: _History | None, ctx: StepContext) -> _Messages 
         return copy.deepcopy(source)
 
     async def load() -> Any:
-        messages = source(ctx)
-        return ModelMessagesTypeAdapter.dump_python(list(await messages if inspect.isawaitable(messages) else messages), mode="json")
+        return ModelMessagesTypeAdapter.dump_python(list(await awaited(source(ctx))), mode="json")
 
     history: _Messages = ModelMessagesTypeAdapter.validate_python(await ctx.call(load, name="message history"))
     return history

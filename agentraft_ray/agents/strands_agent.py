@@ -31,7 +31,7 @@ from strands.models.routing import ModelRouter
 from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
-from agentraft_ray.agents.adapter import running_step, step_function
+from agentraft_ray.agents.adapter import awaited, running_step, step_function
 from agentraft_ray.agents.agent_run import check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState, takes_context
@@ -116,7 +116,7 @@ def strands(
         try:
             team.appoint(await asyncio.to_thread(factory, *[ctx] * needs_context))
             values = AgentState.create(dict if invocation_state is None else invocation_state, ctx, "invocation_state")
-            content = _default_prompt(ctx) if prompt is None else prompt(ctx)
+            content = _default_prompt(ctx) if prompt is None else await awaited(prompt(ctx))
             return await _invoke(team, values, content, structured_output_model, limits)
         finally:
             _team.reset(token)

@@ -43,7 +43,7 @@ from langgraph.types import CachePolicy, Command, Interrupt, RetryPolicy, Send, 
 from openai import AsyncOpenAI, OpenAI
 from pydantic import BaseModel, field_validator
 
-from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, Task, VerificationResult, wrap
+from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.crashes import CrashingHost
@@ -803,3 +803,11 @@ async def test_unsupported_code_in_nodes_cannot_be_caught() -> None:
         (lambda state: {"value": object()}, "must be data"),
     ]:
         assert_final(await run(step_of(chain(node))), text)
+
+
+async def test_async_prompt(provider: Provider) -> None:
+    async def prompt(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, "hello", name="load")
+
+    await run(langgraph(create_agent(provider.model("main", DONE)), prompt=prompt))
+    assert provider.requests[0][-1] == "HELLO"

@@ -17,7 +17,7 @@ from agents.extensions.handoff_filters import remove_all_tools
 from agents.mcp import MCPServerStdio
 from pydantic import BaseModel
 
-from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray import ErrorType, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -725,3 +725,12 @@ async def test_session_of_a_sub_agent_fails_the_step() -> None:
     result = await run(openai_agents(agent_of(backend, tools=[agent_of(backend, "sub").as_tool("sub", "", session=session)])))
     session.close()
     assert "session= is not supported" in str(result.error)
+
+
+async def test_async_prompt() -> None:
+    async def prompt(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, "hello", name="load")
+
+    backend = Backend(steps())
+    await run(openai_agents(agent_of(backend), prompt))
+    assert backend.asked[0].items[0]["content"] == "HELLO"

@@ -718,3 +718,11 @@ def test_invalid_configuration(options: dict[str, Any], message: str) -> None:
 def test_effects_may_name_tools_of_sub_agents_and_dynamic_toolsets() -> None:
     assert callable(pydantic_ai(Agent(TestModel()), effects=["add"], sub_agents=[Agent(TestModel(), tools=[add])]))
     assert callable(pydantic_ai(Agent(TestModel(), toolsets=[FunctionToolset([add]).prefixed("cart")]), effects=["cart_add"]))
+
+
+async def test_async_prompt(log: list[Any]) -> None:
+    async def prompt(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, "hello", name="load")
+
+    await run_step(pydantic_ai(Agent(scripted(log)), prompt))
+    assert log == [["HELLO"]]

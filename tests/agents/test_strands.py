@@ -790,3 +790,13 @@ async def test_unsupported_calls_fail_even_if_caught(provider: Provider) -> None
 async def test_unknown_effect_is_rejected(provider: Provider) -> None:
     model = provider.bedrock()
     assert "'refnud'" in failure_of(await run(strands(lambda: agent_of(model), effects=["refnud"])))
+
+
+async def test_async_prompt(provider: Provider) -> None:
+    async def prompt(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, "hello", name="load")
+
+    provider.scripts["main"] = [DONE]
+    model = provider.bedrock()
+    await run(strands(lambda: agent_of(model), prompt))
+    assert provider.requests[0]["messages"][0]["content"] == [{"text": "HELLO"}]
