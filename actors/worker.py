@@ -271,18 +271,21 @@ class WorkerActor(LongPollActor):
 
     async def _watched(self, running: RunningStep | SpeculativeSteps, grace_s: float) -> StepReturned | SpeculationReturned | StepRaised:
         """Run a step under a watchdog that ends this process if it has not stopped: it may block this loop, or hang in its thread."""
-        stopped = threading.Event()
+        stopped, returned = threading.Event(), threading.Event()
 
         def watch() -> None:
             while (left_s := (running.left_s() or 0.0) + grace_s) > 0.0:  # an outage stops the step's clock
                 if stopped.wait(left_s):
                     return
-            self._leave(1)
+            # The thread of a suspended or cancelled step usually ends soon after it. By now, another step may be running here.
+            if not returned.is_set() or self._threads.overdue or self._is_doomed:
+                self._leave(1)
 
         threading.Thread(target=watch, name="agentraft step watchdog", daemon=True).start()
         try:
             return await running.run()
         finally:
+            returned.set()
             if not self._threads.overdue:
                 stopped.set()
                 self._is_doomed = False

@@ -1,13 +1,21 @@
-"""A journal is replayed by another process, from a real store."""
+"""A journal outlives its process, and a suspended step does not end an isolated one."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
+import threading
 from pathlib import Path
+from typing import Any
 
 import agentraft_ray
+from agentraft_ray import SyncStepContext
+from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.protocol.messages import CallAcknowledged, StepAsked
+from tests.actors.hosted import Client, compiled
 
 PROGRAM = """
 import asyncio
@@ -59,3 +67,35 @@ def test_run_of_a_script_is_resumed_by_importing_it(tmp_path: Path) -> None:
 
     assert python("shop.py") == ["quote", "charge"]
     assert python("-c", "import shop") == ["900, declined: True, give up"]
+
+
+class Acknowledger:
+    """A coordinator that acknowledges every journal event."""
+
+    async def call(self, *_: object) -> bytes:
+        return encode(CallAcknowledged(0))
+
+
+async def test_isolated_worker_survives_a_suspended_sync_step() -> None:
+    exits: list[int] = []
+    may_return = threading.Event()
+
+    def step(ctx: SyncStepContext) -> str:
+        try:
+            return ctx.ask("Which desk?")
+        finally:
+            may_return.wait(60)
+
+    pipeline = compiled([step])
+    settings = encode(WorkerSettings(None, 1, ends_after_s=2.0))
+    peer: Any = Acknowledger()
+    worker = WorkerActor(settings, load=lambda _: pipeline, leave=exits.append, peer=lambda _: peer)
+    client = Client(worker, pipeline, "default/0:client")
+    await client.load()
+    others = set(threading.enumerate())
+    assert isinstance(await client.ask(client.work(timeout_s=3.0)), StepAsked)
+    may_return.set()
+    for thread in set(threading.enumerate()) - others:
+        if "watchdog" in thread.name:
+            await asyncio.to_thread(thread.join, 60)
+    assert not exits
