@@ -40,7 +40,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     reply, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
     for made in event.made:
         if made.stage == "began":
-            if short is not None:  # work that has finished is still recorded
+            if short is not None or made.kind == "call":  # a plain call only checks the budget; its start is not recorded
                 break
             known = _already_begun(run, attempt, made, reply)
             if known is not None:
@@ -58,6 +58,8 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_abandoned=True)
     elif made.kind == "run" and made.stage == "began":
         reply = replace(reply, budget=budget.share(run, attempt), used=run.state.children.get(made.name, FREE))
+    if short is None and budget.used_up(run, attempt) is not None:
+        reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
 

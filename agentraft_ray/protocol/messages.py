@@ -356,6 +356,7 @@ class CallAcknowledged(_Event, frozen=True):
         budget: The budget for a child run, or None for no limit.
         used: The cost of that child run that has already been charged.
         is_abandoned: Whether the step must stop.
+        is_budget_spent: Whether the step must report the start of its next call, because the run's budget may not allow it.
     """
 
     number: int
@@ -366,6 +367,7 @@ class CallAcknowledged(_Event, frozen=True):
     budget: BudgetSpec | None = None
     used: Cost = FREE
     is_abandoned: bool = False
+    is_budget_spent: bool = False
 
 
 class CancelAttempt(_Event, frozen=True):

@@ -121,6 +121,8 @@ class StepCall:
     async def produce(self) -> CallOutcome:
         """Run the function, record its outcome, and return that outcome when it is due."""
         spec, backoff = self.spec, Backoff()
+        if self.execution.is_budget_spent:
+            await self.bridge.on_host(self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments)))
         while True:
             outcome = await self.attempt(spec.fn)
             if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage or self.execution.recorder is None:

@@ -118,6 +118,7 @@ class Execution:
         self.recorder = recorder
         self.limits = limits
         self.is_closed = False
+        self.is_budget_spent = False
         self.deliveries = 0
         self.pause: Pause | None = None
         self._owner = owner
@@ -342,6 +343,7 @@ class Execution:
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
+                self.is_budget_spent = reply is not None and reply.is_budget_spent
                 for write in batch:
                     self._acknowledge(write, None if reply is None or reply.is_abandoned else reply)
         finally:

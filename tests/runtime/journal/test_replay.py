@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, StepContext
+from agentraft_ray import Budget, Step, StepContext
 from agentraft_ray.errors import CallFailed
 from agentraft_ray.verifier import SchemaVerifier
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, rejects_drafts, run_with_answers
@@ -242,3 +242,14 @@ async def test_answer_is_bound_to_the_whole_question() -> None:
         assert (await coordinator.run(TASK)).waiting_for[0].endswith("pay 10")
         await coordinator.answer(TASK.id, "yes")
         assert (await coordinator.resume(TASK.id)).waiting_for[0].endswith("pay 10,000")
+
+
+@pytest.mark.parametrize(("calls", "status"), [(1, "succeeded"), (3, "failed")])
+async def test_no_call_starts_after_the_budget_is_spent(calls: int, status: str) -> None:
+    async def step(ctx: StepContext) -> str:
+        for number in range(calls):
+            await ctx.call(lambda _: ctx.spend(tokens=1_000), number, name="model")
+        return "done"
+
+    result = await run_with_answers(coordinator_for(step, budget=Budget(tokens=350)))
+    assert (result.status, result.cost.tokens) == (status, 1_000)
