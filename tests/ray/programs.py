@@ -7,6 +7,7 @@ import faulthandler
 import hashlib
 import json
 import os
+import re
 import signal
 import sys
 import threading
@@ -156,7 +157,7 @@ def in_reach(ctx: StepContext) -> dict[str, Any]:
                     candidates = {part[-43:] + b"=" for part in memory.read(end - start).split(b"=")}  # a key ends like that
                     found = found or any(hashlib.sha256(one).hexdigest() == ctx.task.inputs["hash"] for one in candidates)
     environment = Path("/proc/self/environ").read_text() + repr(os.environ)
-    names = [name for name in ("pw-", "sk-") if name in environment]
+    names = [name for name in ("pw-", "sk-") if re.search(name + "[0-9a-f]{24}", environment)]
     return {"names": names, "key": found, "kept": os.environ.get("STEP_TOKEN"), "first": len(ctx.outputs["first"])}
 
 
