@@ -32,6 +32,8 @@ class Trace:
     requested: dict[Key, int] = field(default_factory=dict)
     received: dict[Key, int] = field(default_factory=dict)
     effects: set[str] = field(default_factory=set)
+    running: set[Key] = field(default_factory=set)
+    overtaken: dict[Key, Key] = field(default_factory=dict)  # outcomes that may no longer be received, with the later one that was
     replayed_up_to: int = -1
     may_time_out: bool = False
 
@@ -111,6 +113,7 @@ class History:
     def running(self, key: Key) -> None:
         """Check that the function of a call may run."""
         self._discarded.pop(key, None)
+        self.trace.running.add(key)
         if key in self._entries:
             self._fail("no completed call is repeated", f"{key} runs again after the step received {self._entries[key].outcome}")
         if self._produced.get(key) in self._durable:
@@ -136,6 +139,8 @@ class History:
             self._fail("an outcome is recorded before the step sees it", f"{key}: {missing}")
         if self._discarded.pop(key, None) == outcome:
             self._fail("a retry repeats the discarded calls", f"{key} is replayed: {outcome}")
+        if key in request.trace.overtaken:
+            self._fail("replay keeps the order of outcomes", f"{request.trace.overtaken[key]} is delivered before the earlier {key}")
         entry = self._entries.get(key)
         if entry is not None and entry.outcome != outcome:
             self._fail("replay gives the same outcomes", f"{key}: {entry.outcome}, then {outcome}")
@@ -155,8 +160,11 @@ class History:
         key, trace = entry.request.key, entry.request.trace
         self._entries[key] = entry
         due = [other for other, one in self._entries.items() if one.order is not None and other != key and other not in trace.received]
-        if missing := [other for other in due if self._outermost(other) == other]:
-            self._fail("replay keeps the order of outcomes", f"{key} is delivered before the earlier {missing[0]}")
+        for other in (other for other in due if self._outermost(other) == other):
+            # An enclosing call that is not running may have an outcome that was recorded just before a crash, and is replayed whole.
+            if not any(other[:end] in trace.requested and other[:end] not in trace.running for end in range(1, len(other))):
+                self._fail("replay keeps the order of outcomes", f"{key} is delivered before the earlier {other}")
+            trace.overtaken[other] = key
 
     def _check_replayed(self, request: Request, entry: _Entry) -> None:
         key, trace = request.key, request.trace
