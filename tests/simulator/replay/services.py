@@ -22,6 +22,7 @@ STEP_TIMEOUT_S = 45.0
 _OUTAGES_S = (0.1, 2.0, 50.0)  # all are retried in place, and the longest exceeds the step's timeout
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
+_DRAIN_GRACE_S = 4.0  # 80% of the default `Limits.drain_s`
 _UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
 
 
@@ -129,7 +130,8 @@ class Services:
             effect = self._effects.get((run, found[1]))
             if effect is None or effect.process.has_crashed or (world.seen["crash"] and not effect.has_happened):
                 return
-            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < EFFECT_GRACE_S:
+            grace_s = _DRAIN_GRACE_S if effect.process.is_draining else EFFECT_GRACE_S
+            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < grace_s:
                 world.fail("an effect in flight is awaited and recorded", text)
 
     def _connect(self, step: Interpreter, service: object, *, is_retried_in_place: bool = True) -> None:

@@ -213,7 +213,7 @@ class Process:
         self.loop = VirtualLoop(world.clock)
         self.child = Pipeline([Step("work", self._child_step, timeout_s=STEP_TIMEOUT_S)], "child")
         self._store = _Store(self)
-        self._is_draining = False
+        self.is_draining = False
         self._coordinator = self._wrap([Step("prepare", self._prepare), Step("work", self._step, timeout_s=STEP_TIMEOUT_S)])
 
     def run(self) -> bool:
@@ -245,10 +245,10 @@ class Process:
         if world.chance("crash"):
             self.has_crashed = True
             self.stop()
-        elif not self._is_draining and world.chance("drain"):
-            self._is_draining = True
+        elif not self.is_draining and world.chance("drain"):
+            self.is_draining = True
             self.loop.call_soon(self._driver.cancel)
-        elif not self._is_draining and world.chance("cancel"):
+        elif not self.is_draining and world.chance("cancel"):
             self._in_background(self._coordinator.cancel(_RUN))
 
     def appended(self, run: str, records: Sequence[bytes]) -> None:
@@ -338,7 +338,7 @@ class Process:
         async def step(ctx: StepContext) -> None:
             await ctx.call(request, name="model")
 
-        self._is_draining = self.world.services.may_suspend_for_outage = True
+        self.is_draining = self.world.services.may_suspend_for_outage = True
         self.world.heal()
         coordinator = self._wrap([Step("ask", step)], failure_threshold=3)
         results = [await coordinator.run(Task("simulate", id=f"other{number}")) for number in range(_BREAKER_RUNS)]
