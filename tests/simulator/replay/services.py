@@ -48,6 +48,11 @@ class _Effect:
     is_running: bool = True
     is_certain: bool = True
 
+    @property
+    def grace_s(self) -> float:
+        """How long its run waits for it after its attempt has ended."""
+        return _DRAIN_GRACE_S if self.process.is_draining else EFFECT_GRACE_S
+
 
 class Services:
     """The outside world of one simulation."""
@@ -90,7 +95,7 @@ class Services:
             return await self._perform(step, name, effect)
         finally:
             effect.is_running = False
-            effect.is_certain &= world.clock.now - effect.began < EFFECT_GRACE_S
+            effect.is_certain &= world.clock.now - effect.began < effect.grace_s
             world.seen["effect outlives its attempt"] += step.process.is_alive and not step.is_live
 
     async def _perform(self, step: Interpreter, name: str, effect: _Effect) -> str:
@@ -130,8 +135,7 @@ class Services:
             effect = self._effects.get((run, found[1]))
             if effect is None or effect.process.has_crashed or (world.seen["crash"] and not effect.has_happened):
                 return
-            grace_s = _DRAIN_GRACE_S if effect.process.is_draining else EFFECT_GRACE_S
-            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < grace_s:
+            if effect.is_certain if not effect.is_running else world.clock.now - effect.began < effect.grace_s:
                 world.fail("an effect in flight is awaited and recorded", text)
 
     def _connect(self, step: Interpreter, service: object, *, is_retried_in_place: bool = True) -> None:
