@@ -200,16 +200,21 @@ class Turn:
 
         It carries the hint of a rejection, and lists the effects that stand after a rollback or fork. Call this once per turn.
         """
-        journal, run = self._journal, self._run
-        is_recorded = journal.execution.is_recorded
+        hints: list[str] = []
+        while (hint := await self._next_hint(tells_effects=self._is_first and not hints)) is not None:
+            hints.append(hint)  # a turn whose model call was cancelled can outlive a rejection, and then has several
+        return "\n\n".join(hints) if hints else None
+
+    async def _next_hint(self, *, tells_effects: bool) -> str | None:
+        journal, run, execution = self._journal, self._run, self._journal.execution
         feedback = journal.feedback if journal.feedback is not None and journal.feedback[0] != run._feedback_number else None
-        is_due = feedback is not None or (self._is_first and journal.has_earlier_effects)
-        is_replayed = is_recorded(self._scope.next_path(b"hint"))
-        if not run._is_main or not (is_replayed or (is_due and not is_recorded(self._scope.next_path(b"model")))):
+        is_due = feedback is not None or (tells_effects and journal.has_earlier_effects)
+        is_replayed = execution.is_recorded(self._scope.next_path(b"hint"))
+        if not run._is_main or not (is_replayed or (is_due and not execution.has_result(self._scope.next_path(b"model")))):
             return None
 
         async def compose() -> tuple[int, str]:
-            effects = await journal.execution.host.enter(journal.earlier_effects) if self._is_first else []
+            effects = await journal.execution.host.enter(journal.earlier_effects) if tells_effects else []
             parts = [describe_effects(effects) if effects else "", "" if feedback is None else describe_rejection(feedback[1])]
             return run._feedback_number if feedback is None else feedback[0], "\n\n".join(filter(None, parts))
 

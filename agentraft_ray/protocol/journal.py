@@ -28,6 +28,7 @@ def enclosing_paths(path: bytes) -> Iterator[bytes]:
 class _Outcome(NamedTuple):
     position: int
     is_pinned: bool
+    is_cancelled: bool
 
 
 class _EffectUse(NamedTuple):
@@ -68,7 +69,7 @@ class Journal:
             self.effects[record.path] = _EffectUse(record.id, position)
         if record.is_delivered:
             self.outcomes.pop(record.path, None)
-            self.outcomes[record.path] = _Outcome(position, record.is_pinned)
+            self.outcomes[record.path] = _Outcome(position, record.is_pinned, record.stage == "cancelled")
             self.answers.pop(record.id, None)
             self.has_progressed |= record.output is not None and record.error is None
 
@@ -92,7 +93,7 @@ class Journal:
         """Return the outcomes that the step will request, in log order. Calls inside a finished call are not requested."""
         outcomes = self.outcomes
         return tuple(
-            ReplayEntry(path, outcome.position, outcome.position < self.retried_at)
+            ReplayEntry(path, outcome.position, outcome.position < self.retried_at, outcome.is_cancelled)
             for path, outcome in outcomes.items()
             if not any(outer in outcomes for outer in enclosing_paths(path))
         )

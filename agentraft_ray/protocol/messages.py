@@ -275,6 +275,7 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes
     position: int
     is_inherited: bool = False
+    is_cancelled: bool = False
 
 
 class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):

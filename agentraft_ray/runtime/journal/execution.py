@@ -195,6 +195,10 @@ class Execution:
         """Return True if the outcome at `path` is still to be replayed."""
         return path in self._entries
 
+    def has_result(self, path: bytes) -> bool:
+        """Return True if the call at `path` will be replayed and cannot run. A cancelled call runs unless it is cancelled again."""
+        return path in self._entries and not self._entries[path].is_cancelled
+
     async def replay(self, path: bytes) -> CallRecorded | None:
         """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
 

@@ -42,6 +42,11 @@ def test_rules_hold_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
+def test_cancelled_model_call_that_runs_in_a_retry_receives_the_hint() -> None:
+    (outcome,) = simulate_many([2746], kind="replay")
+    assert not outcome.law, outcome.what
+
+
 def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
     seen = sum((outcome.seen for outcome in smoke), Counter[str]())
     expected = {one.name for one in fields(Faults)}
