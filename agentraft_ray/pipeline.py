@@ -45,7 +45,7 @@ class Criticality(str, Enum):
 
 @dataclass(frozen=True)
 class Task:
-    """What a run is to do. `inputs` must be plain data; `id` is the run id unless another one is given.
+    """The goal and inputs of a run. `inputs` must be plain data; `id` is the default run id.
 
     `parent` is set by `StepContext.run` to the id of the run that started this one.
     """

@@ -8,7 +8,7 @@ from agentraft_ray.protocol import budget, outage
 from agentraft_ray.protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray.protocol.journal import WHOLE_STEP
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, KnownEffect, Replay, StepCalled
-from agentraft_ray.protocol.records import CallRecorded, CallsForgotten, Wait
+from agentraft_ray.protocol.records import EFFECT_END_STAGES, CallRecorded, CallsForgotten, Wait
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
@@ -90,12 +90,12 @@ def called_late(run: Run, event: StepCalled) -> None:
     """Record the results of effects that outlived their attempt. All other calls of a closed attempt are ignored."""
     for made in event.made:
         effect = run.running_effects.get(made.id)
-        if effect is not None and effect.call == event.call.number and made.stage in ("ended", "interrupted", "void"):
+        if effect is not None and effect.call == event.call.number and made.stage in EFFECT_END_STAGES:
             _record(run, effect.step, effect.lineage, effect.attempt, replace(made, is_delivered=False), FREE)
 
 
 def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cost: Cost) -> None:
-    if made.stage in ("ended", "interrupted", "void"):
+    if made.stage in EFFECT_END_STAGES:
         run.running_effects.pop(made.id, None)
     output = None if made.data is None else run.stored(run.state.payload_of(made.data))
     run.persist(

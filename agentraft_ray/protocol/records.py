@@ -19,6 +19,7 @@ from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
+    "EFFECT_END_STAGES",
     "AttemptFailed",
     "AttemptRejected",
     "AttemptStarted",
@@ -240,6 +241,9 @@ CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reuse
 - ``reused``: the step received the result of an effect that had already happened.
 - ``waived``: a human allowed the step to continue without requesting this effect again.
 """
+
+EFFECT_END_STAGES = ("ended", "interrupted", "void")
+"""The stages after which an effect is no longer running."""
 
 
 class Question(_Value, frozen=True):

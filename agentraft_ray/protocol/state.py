@@ -20,6 +20,7 @@ from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
+    EFFECT_END_STAGES,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -543,7 +544,7 @@ class RunState:
 
     def _called(self, record: CallRecorded) -> None:
         is_effect = record.kind in ("effect", "run")
-        is_late_result = is_effect and record.stage in ("ended", "interrupted", "void") and not record.is_delivered
+        is_late_result = is_effect and record.stage in EFFECT_END_STAGES and not record.is_delivered
         if not self._is_copied() and not is_late_result:
             self._check_attempt(record.step, record.lineage, record.attempt)
         if record.output is not None:

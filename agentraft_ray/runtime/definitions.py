@@ -33,7 +33,7 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_by_path(self) -> bool:
-        """Whether any process that can import it can load it, also after this cluster is gone."""
+        """True if the definition consists of import paths, so that it can be loaded after its cluster has shut down."""
         return not self.value
 
 

@@ -219,8 +219,6 @@ class LocalExecutor:
             return None
         running = call.running
         call.is_settled = True
-        if call.timer is not None:
-            call.timer.cancel()
         self._stop(call)
         event: AnyEvent | None = None if running is None else running.called_off()
         return event

@@ -19,7 +19,7 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.journal import WHOLE_STEP
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import CallRecorded, Wait
+from agentraft_ray.protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
@@ -324,7 +324,7 @@ class Execution:
 
     def _enqueue(self, event: InnerCall) -> _Write:
         write = _Write(replace(event, is_delivered=False) if self.is_closed else event, self.host.loop.create_future())
-        is_late_result = event.kind == "effect" and event.stage in ("ended", "interrupted", "void")
+        is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
         if self.recorder is None or (self.is_closed and not is_late_result):
             write.reply = None if self.is_closed else CallAcknowledged(0)
             write.done.set_result(None)
