@@ -323,7 +323,7 @@ class ClusterStore(RedisCheckpointStore):
         return outcome.value
 
     async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data, self.limits.document_bytes_max)
+        check_document(name, data, self.limits.max_document_bytes)
         await self._outcome("put_document", name, data)
 
     async def delete_run(self, run_id: str) -> int:

@@ -143,7 +143,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     store: StoreSpec
     groups: dict[str, list[str]]
     verifiers: list[str]
-    runs_max: int = 20_000
+    max_runs: int = 20_000
     encryption_key: str = ""
     limits: Limits = Limits()
 
@@ -174,7 +174,7 @@ class CoordinatorActor(ControlledActor):
         self._opening = asyncio.Lock()
         self._is_open = False
         self.subscriptions = Subscriptions(
-            self.incarnation, hold_s=self.timings.collect_hold_s, silent_s_max=self.timings.silent_s_max, clock=self.timings.clock
+            self.incarnation, hold_s=self.timings.collect_hold_s, max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
         )
         cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
@@ -188,9 +188,9 @@ class CoordinatorActor(ControlledActor):
         self.scheduler: Scheduler[LiveRun] = Scheduler(time.time, cipher, self.executor)
         self.executor.on_answer = self.scheduler.feed
         logs = RunLogs(self.store, cipher)
-        self.appends = AppendQueue(self.scheduler, logs, spec.limits.batch_runs_max, self._spawn)
+        self.appends = AppendQueue(self.scheduler, logs, spec.limits.max_batch_runs, self._spawn)
         self.pending_runs = PendingRuns(
-            self.scheduler, self.pipelines, logs, self.subscriptions, self.owner.id, spec.runs_max, self.timings
+            self.scheduler, self.pipelines, logs, self.subscriptions, self.owner.id, spec.max_runs, self.timings
         )
         self.admissions = Admissions(self.pending_runs, self.owner)
         self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
@@ -388,9 +388,9 @@ class CoordinatorActor(ControlledActor):
 
     def _pool(self, group: str, workers: list[str]) -> Pool:
         peers = [self._make_peer(name) for name in workers]
-        credits_max = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
+        max_credits = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
         return Pool(
-            self._client, peers, self.pipelines.definition, self._replied, self._lost, credits_max=credits_max,
+            self._client, peers, self.pipelines.definition, self._replied, self._lost, max_credits=max_credits,
             timings=self.timings, is_late=self.lease.is_late, good_for_s=self.settings.limits.lease_ttl_s / 2, confirm=self.lease.confirm,
         )  # fmt: skip
 

@@ -67,9 +67,9 @@ class _LoggedRun:
 
 
 class LoggedRuns:
-    """The folds of the logs that were read: the last `runs_max` of them, within `bytes_max`, none unused for `age_s_max`.
+    """The folds of the logs that were read: the last `max_runs` of them, within `max_bytes`, none unused for `max_age_s`.
 
-    Safe from any thread. The store is opened at the first access. `outputs_bytes_max` = what is kept of the outputs of one run.
+    Safe from any thread. The store is opened at the first access. `max_outputs_bytes` = what is kept of the outputs of one run.
     """
 
     def __init__(
@@ -77,19 +77,19 @@ class LoggedRuns:
         open_store: Callable[[], RunStore],
         cipher: Cipher,
         *,
-        runs_max: int = 64,
-        bytes_max: int = 64 * 1024 * 1024,
-        outputs_bytes_max: int = 1024 * 1024,
-        age_s_max: float = 300.0,
+        max_runs: int = 64,
+        max_bytes: int = 64 * 1024 * 1024,
+        max_outputs_bytes: int = 1024 * 1024,
+        max_age_s: float = 300.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._open_store = open_store
         self._store: RunStore | None = None
         self.cipher = cipher
-        self._runs_max = runs_max
-        self._bytes_max = bytes_max
-        self._outputs_bytes_max = outputs_bytes_max
-        self._age_s_max = age_s_max
+        self._max_runs = max_runs
+        self._max_bytes = max_bytes
+        self._max_outputs_bytes = max_outputs_bytes
+        self._max_age_s = max_age_s
         self._clock = clock
         self._runs: OrderedDict[str, _LoggedRun] = OrderedDict()  # the one used last at the end
         self._lock = threading.Lock()
@@ -141,7 +141,7 @@ class LoggedRuns:
         with self._lock:
             run = self._runs.get(run_id)
             if run is None:
-                run = _LoggedRun(RunOutputs(RunState(run_id), types, store, self.cipher, self._outputs_bytes_max), now)
+                run = _LoggedRun(RunOutputs(RunState(run_id), types, store, self.cipher, self._max_outputs_bytes), now)
                 self._runs[run_id] = run
             run.used_at = now
             self._runs.move_to_end(run_id)
@@ -154,12 +154,12 @@ class LoggedRuns:
 
     def _make_room(self) -> None:
         """Evict what is too old or too large; the run used last always stays."""
-        before = self._clock() - self._age_s_max
+        before = self._clock() - self._max_age_s
         with self._lock:
             size = sum(run.size_bytes for run in self._runs.values())
             while len(self._runs) > 1:
                 oldest = next(iter(self._runs.values()))
-                if len(self._runs) <= self._runs_max and size <= self._bytes_max and oldest.used_at >= before:
+                if len(self._runs) <= self._max_runs and size <= self._max_bytes and oldest.used_at >= before:
                     return
                 size -= oldest.size_bytes
                 self._runs.popitem(last=False)

@@ -81,7 +81,7 @@ class PendingRun:
 
 
 class PendingRuns:
-    """Recovers runs for a coordinator. `owner` is the coordinator's id for this incarnation; `runs_max` bounds what it holds."""
+    """Recovers runs for a coordinator. `owner` is the coordinator's id for this incarnation; `max_runs` bounds what it holds."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class PendingRuns:
         logs: RunLogs,
         subscriptions: Subscriptions,
         owner: str,
-        runs_max: int,
+        max_runs: int,
         timings: Timings | None = None,
     ) -> None:
         self.scheduler = scheduler
@@ -99,14 +99,14 @@ class PendingRuns:
         self.store: RunStore = logs.store
         self.subscriptions = subscriptions
         self.owner = owner
-        self.runs_max = runs_max
+        self.max_runs = max_runs
         self.timings = timings or Timings()
         self.pending: dict[str, PendingRun] = {}
         self.stuck: dict[str, str] = {}  # runs whose pipeline is unknown here -> why
         # The newest runs that `Failover` resumes if the store has them open. Apart, so that the many do not displace the few:
         self.ended: OrderedDict[str, None] = OrderedDict()  # they have finished here
         self.unconfirmed: OrderedDict[str, None] = OrderedDict()  # their admission may have claimed them for this coordinator
-        self.known = AcknowledgedLogs(runs_max)
+        self.known = AcknowledgedLogs(max_runs)
         self.recovery = Recovery(logs, owner, self.known)
         self.foreign: dict[str, PendingRun] = {}  # runs that a living owner works on
         self._resting: set[LiveRun] = set()  # runs that have waited for people, most of which still do
@@ -249,7 +249,7 @@ class PendingRuns:
 
     def _remember(self, runs: OrderedDict[str, None], run_id: str) -> None:
         runs[run_id] = None
-        if len(runs) > self.runs_max:
+        if len(runs) > self.max_runs:
             runs.popitem(last=False)
 
     def fetch(self, pending_run: PendingRun) -> None:
@@ -464,7 +464,7 @@ class Admissions:
         pending_runs = self._pending_runs
         deadline = asyncio.get_running_loop().time() + pending_runs.timings.room_wait_s
         while True:
-            room, count = pending_runs.runs_max - pending_runs.busy, 0
+            room, count = pending_runs.max_runs - pending_runs.busy, 0
             for _, one, _ in tasks:
                 room -= one.run_id not in pending_runs.pending
                 if room < 0:

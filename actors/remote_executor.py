@@ -252,12 +252,12 @@ class _Loaded(Protocol):
 T = TypeVar("T", bound=_Loaded)
 
 
-def forget_oldest(loaded: dict[bytes, T], count_max: int, bytes_max: int) -> list[bytes]:
+def forget_oldest(loaded: dict[bytes, T], max_count: int, max_bytes: int) -> list[bytes]:
     """Remove the oldest loaded ones until no more than this is left, but never the last one; returns their keys."""
     size = sum(len(one.definition) for one in loaded.values())
     gone: list[bytes] = []
     for key in list(loaded)[:-1]:
-        if len(loaded) <= count_max and size <= bytes_max:
+        if len(loaded) <= max_count and size <= max_bytes:
             break
         size -= len(loaded.pop(key).definition)
         gone.append(key)

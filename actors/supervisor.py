@@ -19,26 +19,26 @@ __all__ = ["Child", "ChildSpec", "Create", "Drain", "Kill", "RestartLedger", "Se
 class ChildSpec:
     """One actor to keep alive. Children are started by `order` from low to high and stopped the other way round.
 
-    More than `restarts_max` restarts in `period_s` are a crash loop: the child is stopped, and created again after a back-off that doubles
+    More than `max_restarts` restarts in `period_s` are a crash loop: the child is stopped, and created again after a back-off that doubles
     from `back_off_s` to `back_off_max_s`. Ray restarts without a back-off (45 times in 25 s were seen), hence the limits.
     """
 
     name: str
     role: str
     order: int = 0
-    restarts_max: int = 5
+    max_restarts: int = 5
     period_s: float = 60.0
-    start_s: float = 120.0  # until the first pong of a new process: imports take their time, models more
-    hung_s: float = 20.0  # without a pong, or with a work loop that late: it is blocked
+    startup_timeout_s: float = 120.0  # until the first pong of a new process: imports take their time, models more
+    unresponsive_timeout_s: float = 20.0  # without a pong, or with a work loop that late: it is blocked
     back_off_s: float = 5.0
     back_off_max_s: float = 300.0
-    overdue_threads_max: int | None = None  # more abandoned threads than this: it is replaced
+    max_overdue_threads: int | None = None  # more abandoned threads than this: it is replaced
     drain_s: float = 60.0  # how long a child that is replaced may finish what it has
 
     def __post_init__(self) -> None:
-        if self.restarts_max < 0:
-            raise InvalidConfig(f"child {self.name!r}: restarts_max={self.restarts_max} must be at least 0")
-        for name in ("period_s", "start_s", "hung_s", "back_off_s", "drain_s"):
+        if self.max_restarts < 0:
+            raise InvalidConfig(f"child {self.name!r}: max_restarts={self.max_restarts} must be at least 0")
+        for name in ("period_s", "startup_timeout_s", "unresponsive_timeout_s", "back_off_s", "drain_s"):
             if getattr(self, name) <= 0:
                 raise InvalidConfig(f"child {self.name!r}: {name}={getattr(self, name)} must be over 0")
         if self.back_off_max_s < self.back_off_s:
@@ -51,14 +51,14 @@ class RestartLedger:
 
     times_s: tuple[float, ...] = ()
 
-    def add(self, now_s: float, period_s: float, restarts_max: int) -> RestartLedger:
+    def add(self, now_s: float, period_s: float, max_restarts: int) -> RestartLedger:
         """One restart more, now."""
         recent = [one for one in self.times_s if now_s - period_s <= one <= now_s]
-        return RestartLedger((*recent, now_s)[-(restarts_max + 1) :])
+        return RestartLedger((*recent, now_s)[-(max_restarts + 1) :])
 
-    def is_exceeded(self, now_s: float, period_s: float, restarts_max: int) -> bool:
-        """Whether there were more than `restarts_max` restarts in the last `period_s`."""
-        return sum(now_s - period_s <= one <= now_s for one in self.times_s) > restarts_max
+    def is_exceeded(self, now_s: float, period_s: float, max_restarts: int) -> bool:
+        """Whether there were more than `max_restarts` restarts in the last `period_s`."""
+        return sum(now_s - period_s <= one <= now_s for one in self.times_s) > max_restarts
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,9 @@ def decide(spec: ChildSpec, child: Child, seen: Seen, now_s: float) -> tuple[Chi
     if seen.is_gone:
         counted, is_loop = _restarted(spec, child, now_s)
         return (counted, ()) if is_loop else (counted, (Create("it had ended"),))
-    silent_since_s, timeout_s = (child.born_at_s, spec.start_s) if child.answered_at_s is None else (child.answered_at_s, spec.hung_s)
+    silent_since_s, timeout_s = (
+        (child.born_at_s, spec.startup_timeout_s) if child.answered_at_s is None else (child.answered_at_s, spec.unresponsive_timeout_s)
+    )
     if now_s - silent_since_s < timeout_s:
         return child, ()
     return _hangs(spec, child, f"no answer for {now_s - silent_since_s:.0f} s", now_s)
@@ -130,7 +132,7 @@ def _answered(spec: ChildSpec, child: Child, seen: Seen, pong: Pong, now_s: floa
         child, is_loop = _restarted(spec, child, now_s)
         if is_loop:
             return child, (Kill("it is in a crash loop", restart=False),)
-    if pong.lag_s >= spec.hung_s:
+    if pong.lag_s >= spec.unresponsive_timeout_s:
         return _hangs(spec, child, f"its work loop is blocked for {pong.lag_s:.0f} s", now_s)
     has_calmed_down = child.answered_at_s is not None and now_s - child.born_at_s >= max(spec.period_s, spec.back_off_max_s)
     child = replace(child, incarnation=pong.incarnation, answered_at_s=now_s, loops=0 if has_calmed_down else child.loops)
@@ -143,7 +145,7 @@ def _replaced_if_overdue(
     """A thread that overran its time cannot be ended, only its process: it finishes what else it has, then it goes."""
     if child.draining_since_s is None:
         overdue = _figure(figures, "overdue_threads")
-        if spec.overdue_threads_max is None or overdue <= spec.overdue_threads_max:
+        if spec.max_overdue_threads is None or overdue <= spec.max_overdue_threads:
             return child, ()
         return replace(child, draining_since_s=now_s), (Drain(f"{overdue:.0f} threads run past their time-out"),)
     busy = _figure(figures, "running") + _figure(figures, "queued") if figures is not None else 1.0
@@ -160,9 +162,9 @@ def _hangs(spec: ChildSpec, child: Child, why: str, now_s: float) -> tuple[Child
 
 def _restarted(spec: ChildSpec, child: Child, now_s: float) -> tuple[Child, bool]:
     """Count a restart; whether the child is in a crash loop, and stopped for that."""
-    ledger = child.ledger.add(now_s, spec.period_s, spec.restarts_max)
+    ledger = child.ledger.add(now_s, spec.period_s, spec.max_restarts)
     fresh = Child(now_s, ledger=ledger, loops=child.loops)
-    if not ledger.is_exceeded(now_s, spec.period_s, spec.restarts_max):
+    if not ledger.is_exceeded(now_s, spec.period_s, spec.max_restarts):
         return fresh, False
     wait_s = min(spec.back_off_max_s, spec.back_off_s * 2.0 ** min(child.loops, 30))
     return replace(fresh, stopped_until_s=now_s + wait_s, loops=child.loops + 1), True
@@ -322,7 +324,7 @@ class Supervisor:
             pong = await self._actor_factory.ping(spec.name)
             if pong is None:
                 return Seen(is_gone=await self._actor_factory.is_gone(spec.name))
-            figures = await self._actor_factory.stats(spec.name) if spec.overdue_threads_max is not None else None
+            figures = await self._actor_factory.stats(spec.name) if spec.max_overdue_threads is not None else None
         except AgentRaftError:
             return Seen()
         return Seen(pong, figures=figures)
@@ -350,7 +352,7 @@ class Supervisor:
             self._tell("created", spec, why)
 
     async def _await_start(self, spec: ChildSpec) -> None:
-        until_s = self._clock() + spec.start_s
+        until_s = self._clock() + spec.startup_timeout_s
         while self._clock() < until_s:
             seen = await self._seen(spec, self._children[spec.name])
             if seen.pong is not None:
@@ -359,7 +361,7 @@ class Supervisor:
                 return
             if seen.is_gone:
                 return
-            await self._sleep(min(self._every_s, spec.start_s))
+            await self._sleep(min(self._every_s, spec.startup_timeout_s))
 
     async def _stop(self, spec: ChildSpec) -> None:
         await self._done(spec, "drain", self._actor_factory.drain(spec.name))

@@ -125,9 +125,9 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
     store: bytes | None = None
     slots: int | None = None
-    step_threads_max: int = 32
+    max_step_threads: int = 32
     hold_s: float = 2.0
-    payload_bytes_max: int = 8 * 1024 * 1024
+    max_payload_bytes: int = 8 * 1024 * 1024
     encryption_key: bytes | None = None
     ends_after_s: float | None = None
     asks: bool = False
@@ -183,8 +183,8 @@ class WorkerActor(LongPollActor):
         self._wrap = chosen.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
         self._coordinators: dict[str, Peer] = {}
-        self._threads = StepThreads(chosen.step_threads_max)
-        self._runner = StepRunner(self._threads, chosen.payload_bytes_max)
+        self._threads = StepThreads(chosen.max_step_threads)
+        self._runner = StepRunner(self._threads, chosen.max_payload_bytes)
         self._ends_after_s = chosen.ends_after_s
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._threads)

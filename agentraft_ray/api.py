@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Price, Undecided
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.providers.connections import guard_process
 from agentraft_ray.runtime.child_runs import ChildRuns
@@ -74,17 +74,17 @@ def wrap(
     on_event: Callable[[Event], Awaitable[None] | None] | None = None,
     config: AgentRaftConfig | None = None,
     durability: str | None = None,
-    on_open: OnOpen = "park",
-    outage_s: float = 900.0,
+    on_breaker_open: OnBreakerOpen = "park",
+    outage_timeout_s: float = 900.0,
     budget: Budget | None = None,
     prices: Mapping[str, Price] | None = None,
     require_model: bool = False,
     require_calibration: FreshCalibration | None = None,
     max_rollback_depth: int = ROLLBACK_DEPTH,
-    back_when_exhausted: bool = False,
-    speculate_max: int = 0,
+    rollback_on_exhaustion: bool = False,
+    max_speculate: int = 0,
     keep_rejected: bool = False,
-    undecided: Undecided | None = None,
+    on_undecided: OnUndecided | None = None,
     encryption_key: bytes | str | None = None,
     limits: Limits | None = None,
     cluster: ClusterPort | None = None,
@@ -104,8 +104,8 @@ def wrap(
         on_event: called with every `Event`; may be async.
         config: all of that in one value; a keyword given as well wins over its field.
         durability: "fsync" (default of durable stores), "replicated(n)", "memory" or "trust-server".
-        on_open: what a run does at a breaker that rejected outputs have opened: "park" until it closes (default), or "fail".
-        outage_s: how long a run waits by itself for a service that is away, of a step or of a judge. After that it is parked, and
+        on_breaker_open: what a run does at a breaker that rejected outputs have opened: "park" until it closes (default), or "fail".
+        outage_timeout_s: how long a run waits by itself for a service that is away, of a step or of a judge. After that it is parked, and
             `resume` tries it again. One that has never answered is waited for at most a minute: its address may be wrong.
         budget: limits of one run over all its attempts, crashes and resumes.
         prices: prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
@@ -115,12 +115,12 @@ def wrap(
         require_calibration: refuse to judge HIGH steps by models without a calibration like this: InvalidConfig here, and no verdict
             (the run waits) where one becomes too old during a run.
         max_rollback_depth: how many steps back a verdict may send the run; 0 = never.
-        back_when_exhausted: let a step out of retries go back to the step before it, if that is rejected when it is judged again.
-        speculate_max: how many steps with ``pure=True`` may run speculatively, one after the other on one worker
+        rollback_on_exhaustion: let a step out of retries go back to the step before it, if that is rejected when it is judged again.
+        max_speculate: how many steps with ``pure=True`` may run speculatively, one after the other on one worker
             (default 0: none). They are judged, committed and counted like all others, many in one append.
         keep_rejected: keep rejected outputs beside the log, as long as the run itself, so that a verifier can learn from them
             (``agentraft verifier logs``). Without it the log has their digest alone.
-        undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
+        on_undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
             reject: "ask" a person (default), or "fail" at once; approving it later resumes the run.
         encryption_key: 32 bytes (or base64); records and blobs are then encrypted with AES-GCM.
         limits: every bound that can be changed; without them and `config`, AGENTRAFT_RETENTION_S says for how many seconds finished
@@ -144,17 +144,17 @@ def wrap(
         failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
         cooldown_seconds=30.0 if cooldown_seconds is _UNSET else cooldown_seconds,
         rollback_on_failure=given.rollback_on_failure if rollback_on_failure is _UNSET else rollback_on_failure,
-        on_open=on_open,
-        outage_s=outage_s,
+        on_breaker_open=on_breaker_open,
+        outage_timeout_s=outage_timeout_s,
         budget=budget,
         require_model=require_model,
         require_calibration=require_calibration,
         max_rollback_depth=max_rollback_depth,
-        back_when_exhausted=back_when_exhausted,
+        rollback_on_exhaustion=rollback_on_exhaustion,
         limits=limits or given.limits,
-        speculate_max=speculate_max,
+        max_speculate=max_speculate,
         keep_rejected=keep_rejected,
-        undecided=undecided,
+        on_undecided=on_undecided,
         prices=checked_prices(prices),
     )
     hook = on_event or given.on_event
@@ -199,7 +199,7 @@ def coordinator_of(
 
     def environment() -> Environment:
         guard_process(ProcessGuard())
-        logs, threads = RunLogs(store, cipher), StepThreads(compiled.limits.step_threads_max)
+        logs, threads = RunLogs(store, cipher), StepThreads(compiled.limits.max_step_threads)
         owner = Owner(store, compiled.limits.lease_ttl_s)
         return Environment(compiled, store, cipher, logs, breakers, threads, owner, mirror, ChildRuns(child))
 

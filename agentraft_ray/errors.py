@@ -179,7 +179,7 @@ class ApprovalDenied(AgentRaftError):
 
 
 class OutputUndecided(AgentRaftError):
-    """Verifiers could not settle on an output, and the pipeline has no people (undecided="fail"). Fields: step, verifier."""
+    """Verifiers could not settle on an output, and the pipeline has no people (on_undecided="fail"). Fields: step, verifier."""
 
 
 class RunWaiting(AgentRaftError):

@@ -8,10 +8,10 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Budget", "FreshCalibration", "Limits", "OnOpen", "Price", "ProviderLimits", "RetryPolicy", "Undecided"]
+__all__ = ["Budget", "FreshCalibration", "Limits", "OnBreakerOpen", "OnUndecided", "Price", "ProviderLimits", "RetryPolicy"]
 
-OnOpen = Literal["park", "fail"]
-Undecided = Literal["ask", "fail"]
+OnBreakerOpen = Literal["park", "fail"]
+OnUndecided = Literal["ask", "fail"]
 
 
 @dataclass(frozen=True)
@@ -65,15 +65,15 @@ class Budget:
 class FreshCalibration:
     """The requirements for the calibration of a model that may judge HIGH steps; see `wrap(require_calibration=)`.
 
-    `recall_min` is what the lower bound of the measured recall must reach.
+    `min_recall` is what the lower bound of the measured recall must reach.
     """
 
     max_age_days: float = 30.0
-    cases_min: int = 200
-    recall_min: float = 0.0
+    min_cases: int = 200
+    min_recall: float = 0.0
 
     def __post_init__(self) -> None:
-        if self.max_age_days <= 0 or self.cases_min < 1 or not 0 <= self.recall_min <= 1:
+        if self.max_age_days <= 0 or self.min_cases < 1 or not 0 <= self.min_recall <= 1:
             raise InvalidConfig(f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}")
 
 
@@ -81,23 +81,23 @@ class FreshCalibration:
 class Limits:
     """Every bound in the system, with its unit last."""
 
-    inline_bytes_max: int = 64 * 1024  # an output over this goes to a blob, its digest to the record
-    payload_bytes_max: int = 8 * 1024 * 1024  # an output over this is refused: one big value stalls a Redis server for all
-    batch_runs_max: int = 256  # runs in one group commit: while the server works on one, the runs of the last work on their next steps
-    queued_appends_max: int = 10_000  # appends that wait for a group commit; further ones wait for room
-    batch_bytes_max: int = 4 * 1024 * 1024  # bytes in one group commit
-    speculate_max: int = 1_024  # the most steps that any run may speculate on: they are held in memory, and judged at once
-    ahead_bytes_max: int = 1024 * 1024  # of speculative outputs that a worker collects before it returns them
-    worker_losses_max: int = 3  # free re-dispatches of an attempt, then a lost worker counts as a failure of the step
-    claims_max: int = 3  # claims of a run without progress, then it is parked as poisoned
-    verifier_faults_max: int = 3  # faults in a row about one output, then the run is parked
-    rollbacks_max: int = 8  # deep rollbacks in one run
-    hint_chars_max: int = 2_000  # of a verdict's hint and of its reasoning
-    evidence_max: int = 16
-    evidence_chars_max: int = 500
-    cached_verdicts_max: int = 4_096  # that one `CachedVerifier` remembers in one process; the one used longest ago goes first
-    cached_history_max: int = 256  # earlier outputs, all of which are read for the key; a verdict about more is not remembered
-    inbox_max: int = 1_000
+    max_inline_bytes: int = 64 * 1024  # an output over this goes to a blob, its digest to the record
+    max_payload_bytes: int = 8 * 1024 * 1024  # an output over this is refused: one big value stalls a Redis server for all
+    max_batch_runs: int = 256  # runs in one group commit: while the server works on one, the runs of the last work on their next steps
+    max_queued_appends: int = 10_000  # appends that wait for a group commit; further ones wait for room
+    max_batch_bytes: int = 4 * 1024 * 1024  # bytes in one group commit
+    max_speculate: int = 1_024  # the most steps that any run may speculate on: they are held in memory, and judged at once
+    max_ahead_bytes: int = 1024 * 1024  # of speculative outputs that a worker collects before it returns them
+    max_worker_losses: int = 3  # free re-dispatches of an attempt, then a lost worker counts as a failure of the step
+    max_claims: int = 3  # claims of a run without progress, then it is parked as poisoned
+    max_verifier_faults: int = 3  # faults in a row about one output, then the run is parked
+    max_rollbacks: int = 8  # deep rollbacks in one run
+    max_hint_chars: int = 2_000  # of a verdict's hint and of its reasoning
+    max_evidence: int = 16
+    max_evidence_chars: int = 500
+    max_cached_verdicts: int = 4_096  # that one `CachedVerifier` remembers in one process; the one used longest ago goes first
+    max_cached_history: int = 256  # earlier outputs, all of which are read for the key; a verdict about more is not remembered
+    max_inbox: int = 1_000
     verifier_retry_delay_s: float = 0.5
     verifier_timeout_s: float = 120.0
     verifier_hold_s: float = 5.0  # a verifier that asks for a pause shorter than this is waited for without a record in the log
@@ -106,44 +106,44 @@ class Limits:
     store_wait_s: float = 30.0  # how long a run waits for a store that does not answer
     lease_ttl_s: float = 10.0
     lease_revoked_s: float = 24 * 3600  # how long an owner that was declared dead cannot renew its lease; an hour at least
-    document_bytes_max: int = 1024 * 1024  # of one named document: a breaker's snapshot, a pipeline's definition
+    max_document_bytes: int = 1024 * 1024  # of one named document: a breaker's snapshot, a pipeline's definition
     drain_s: float = 5.0  # how long a cancelled run may take to record its end
     inbox_poll_s: float = 0.25
     retention_s: int = 7 * 24 * 3600  # finished runs stay this long
     idempotency_ttl_s: int = 30 * 24 * 3600  # their tombstones stay this long
-    result_steps_max: int = 10_000  # a result holds the steps of a pipeline up to this length, beyond it reads them from the log
-    step_calls_max: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
+    max_result_steps: int = 10_000  # a result holds the steps of a pipeline up to this length, beyond it reads them from the log
+    max_step_calls: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
     replay_idle_s: float = 2.0  # how long a replay waits for the step to request the next recorded call before skipping it
     outage_retry_s: float = 60.0  # how long a call retries an unavailable service in place before its step is suspended
-    step_threads_max: int = 32  # threads for sync steps; a hanging one keeps its place
-    remembered_runs_max: int = 10_000  # unfinished runs of which a coordinator knows how far their logs had come
+    max_step_threads: int = 32  # threads for sync steps; a hanging one keeps its place
+    max_remembered_runs: int = 10_000  # unfinished runs of which a coordinator knows how far their logs had come
     mirror_wait_s: float = 5.0  # how long a user's own checkpoint store may take to follow one append
-    cached_outputs_bytes_max: int = 1024 * 1024  # outputs of one run kept in memory; older ones are read from the store
+    max_cached_outputs_bytes: int = 1024 * 1024  # outputs of one run kept in memory; older ones are read from the store
 
 
 @dataclass(frozen=True)
 class ProviderLimits:
     """Of the requests that one process sends to one model of one provider, and of the breaker that all processes share for it."""
 
-    concurrency_max: int = 64  # concurrent requests; as many threads, if the provider's package blocks
-    waiting_max: int = 2_000  # requests that wait for room; further ones are refused
+    max_concurrency: int = 64  # concurrent requests; as many threads, if the provider's package blocks
+    max_waiting: int = 2_000  # requests that wait for room; further ones are refused
     call_timeout_s: float = 60.0
     connect_timeout_s: float = 5.0
     thread_idle_s: float = 1.0  # a thread without work ends after this: a run leaves none behind
     grace_s: float = 2.0  # what may be sent again within this is waited for; what takes longer parks the step
     busy_retry_s: float = 5.0  # a request that found no room comes back after this
     rate_limit_pause_s: float = 2.0  # where the provider names no time; doubled every time
-    rate_limit_pause_s_max: float = 60.0
+    max_rate_limit_pause_s: float = 60.0
     quota_pause_s: float = 300.0  # where the provider names no time
-    retry_after_s_max: float = 24 * 3600.0  # what a provider may ask for
+    max_retry_after_s: float = 24 * 3600.0  # what a provider may ask for
     thinking_tokens: int = 2_000  # on top of max_tokens, for a model whose thinking cannot be switched off
-    adaptations_max: int = 6  # things that a server turned out not to know, and that are left out from then on
+    max_adaptations: int = 6  # things that a server turned out not to know, and that are left out from then on
     failure_threshold: int = 5  # failures in a row that open the breaker of a model, from however many runs
     cooldown_s: float = 30.0
     probe_ttl_s: float = 90.0  # longer than a call may take
 
     def __post_init__(self) -> None:
-        whole = (self.concurrency_max, self.waiting_max, self.failure_threshold)
+        whole = (self.max_concurrency, self.max_waiting, self.failure_threshold)
         if min(whole) < 1 or min(self.call_timeout_s, self.connect_timeout_s, self.thread_idle_s, self.cooldown_s) <= 0:
             raise InvalidConfig(f"limits of a provider take numbers over 0, not {self!r}")
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypeVar, TypeVa
 
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.identity import idempotency_key
-from agentraft_ray.limits import Price, Undecided
+from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "step"]
@@ -65,11 +65,11 @@ class AheadBy:
     """
 
     k: int
-    samples_max: int = 32
+    max_samples: int = 32
 
     def __post_init__(self) -> None:
-        if self.k < 1 or self.samples_max < self.k:
-            raise InvalidPipeline(f"AheadBy needs 1 <= k <= samples_max, not k={self.k}, samples_max={self.samples_max}")
+        if self.k < 1 or self.max_samples < self.k:
+            raise InvalidPipeline(f"AheadBy needs 1 <= k <= max_samples, not k={self.k}, max_samples={self.max_samples}")
 
 
 class _Keyed(Protocol[*Ts, T_co]):
@@ -326,16 +326,16 @@ class StepContext(_BaseContext):
         *,
         schema: None = None,
         default: str | None = None,
-        within_s: float | None = None,
+        timeout_s: float | None = None,
         key: str | None = None,
     ) -> Coroutine[Any, Any, str]: ...
     @overload
     def ask(
-        self, question: str, *, schema: type[T], default: str | None = None, within_s: float | None = None, key: str | None = None
+        self, question: str, *, schema: type[T], default: str | None = None, timeout_s: float | None = None, key: str | None = None
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def ask(
-        self, question: str, *, schema: object, default: str | None = None, within_s: float | None = None, key: str | None = None
+        self, question: str, *, schema: object, default: str | None = None, timeout_s: float | None = None, key: str | None = None
     ) -> Coroutine[Any, Any, Any]: ...
     def ask(
         self,
@@ -344,7 +344,7 @@ class StepContext(_BaseContext):
         *,
         schema: object = None,
         default: str | None = None,
-        within_s: float | None = None,
+        timeout_s: float | None = None,
         key: str | None = None,
     ) -> Any:
         """Ask a human a question and return the answer.
@@ -357,8 +357,8 @@ class StepContext(_BaseContext):
             options: The allowed answers. By default, any text of up to 100,000 characters is allowed.
             schema: The type of the answer, such as `int`, `list[str]`, an Enum, a dataclass or a pydantic model. After an invalid
                 answer, the question is asked again.
-            default: The answer to use after `within_s`, as a human would type it.
-            within_s: How long to wait for an answer, in seconds. Requires `default`.
+            default: The answer to use after `timeout_s`, as a human would type it.
+            timeout_s: How long to wait for an answer, in seconds. Requires `default`.
             key: Distinguishes equal questions whose order can vary.
 
         Returns:
@@ -366,11 +366,11 @@ class StepContext(_BaseContext):
 
         Raises:
             InvalidPipeline: The step votes or is `pure`.
-            TypeError: An argument is invalid, or the question is longer than `Limits.payload_bytes_max`.
+            TypeError: An argument is invalid, or the question is longer than `Limits.max_payload_bytes`.
         """
         if self.host is None:
             raise AgentRaftError(f"{question!r:.200} cannot be asked outside of a run")
-        return self.host.journal.ask(question, options, schema, default, within_s, key)
+        return self.host.journal.ask(question, options, schema, default, timeout_s, key)
 
     @overload
     def run(self, pipeline: Pipeline, task: Task, *, returns: type[T]) -> Coroutine[Any, Any, T]: ...
@@ -507,16 +507,16 @@ if TYPE_CHECKING:
             *,
             schema: None = None,
             default: str | None = None,
-            within_s: float | None = None,
+            timeout_s: float | None = None,
             key: str | None = None,
         ) -> str: ...
         @overload
         def ask(
-            self, question: str, *, schema: type[T], default: str | None = None, within_s: float | None = None, key: str | None = None
+            self, question: str, *, schema: type[T], default: str | None = None, timeout_s: float | None = None, key: str | None = None
         ) -> T: ...
         @overload
         def ask(
-            self, question: str, *, schema: object, default: str | None = None, within_s: float | None = None, key: str | None = None
+            self, question: str, *, schema: object, default: str | None = None, timeout_s: float | None = None, key: str | None = None
         ) -> Any: ...
         def ask(self, *_: Any, **__: Any) -> Any: ...
 
@@ -575,7 +575,7 @@ class Step:
 
     `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors` gives raises and time-outs a budget of
     their own. `version` is the part of the fingerprint that you change when the function changes its meaning. `pure` means that the
-    function changes nothing outside of its output: with `wrap(speculate_max=)` it may then also run on an output that is not committed yet,
+    function changes nothing outside of its output: with `wrap(max_speculate=)` it may then also run on an output that is not committed yet,
     and its own output may be discarded.
     """
 
@@ -667,7 +667,7 @@ def _takes_context(fn: Any) -> bool:
 class Pipeline:
     """Steps in the order of their edges: a chain, or a DAG where steps say `after=`. The output of a run is that of the step listed last.
 
-    `undecided` = what happens to an output that verifiers cannot settle: "ask" a person, or "fail" at once if no person is available.
+    `on_undecided` = what happens to an output that verifiers cannot settle: "ask" a person, or "fail" at once if no person is available.
 
     Raises InvalidPipeline for no steps, duplicate names, an unknown `after`, or a cycle.
 
@@ -675,9 +675,9 @@ class Pipeline:
     (0,)
     """
 
-    def __init__(self, steps: Sequence[Step | AnyStepFunction], name: str = "pipeline", *, undecided: Undecided = "ask") -> None:
+    def __init__(self, steps: Sequence[Step | AnyStepFunction], name: str = "pipeline", *, on_undecided: OnUndecided = "ask") -> None:
         self.name = name
-        self.undecided = undecided
+        self.on_undecided = on_undecided
         self.repeats = 1
         self.output_types: Any = None  # see `runtime.outputs`, which keeps here what it has found out in this process
         self._block = tuple(item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps)
@@ -689,14 +689,14 @@ class Pipeline:
         self._refuse_cycles()
 
     @classmethod
-    def repeat(cls, steps: Step | Sequence[Step], times: int, name: str = "pipeline", *, undecided: Undecided = "ask") -> Pipeline:
+    def repeat(cls, steps: Step | Sequence[Step], times: int, name: str = "pipeline", *, on_undecided: OnUndecided = "ask") -> Pipeline:
         """A chain of `times` copies of a step or of a block of steps, named ``name[0]``, ``name[1]`` ..., generated, not listed."""
         block = [steps] if isinstance(steps, Step) else list(steps)
         if times < 1:
             raise InvalidPipeline(f"pipeline {name!r}: times={times} must be at least 1")
         if any(item.after is not None for item in block):
             raise InvalidPipeline(f"pipeline {name!r}: a repeated block is a chain; its steps take no after=")
-        made = cls(block, name, undecided=undecided)
+        made = cls(block, name, on_undecided=on_undecided)
         made.repeats = times
         return made
 

@@ -222,10 +222,10 @@ class ReadableOutputs(Protocol):
 
 
 class Commits:
-    """The verdict and cost of every present commit of a run, gathered record by record; nothing for runs of over `steps_max`."""
+    """The verdict and cost of every present commit of a run, gathered record by record; nothing for runs of over `max_steps`."""
 
-    def __init__(self, steps_max: int) -> None:
-        self._steps_max = steps_max
+    def __init__(self, max_steps: int) -> None:
+        self._max_steps = max_steps
         self._by_step: dict[int, tuple[Certificate, Cost]] | None = {}
 
     def note(self, record: Record) -> None:
@@ -242,7 +242,7 @@ class Commits:
 
     def expect(self, steps: int) -> None:
         """Say how long the run is, where its admission is not read from the log."""
-        if steps > self._steps_max:
+        if steps > self._max_steps:
             self._by_step = None
 
     @property

@@ -38,16 +38,16 @@ _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
 _Frame = tuple[str, int, str]  # file, line, function
 
 
-def described(error: BaseException, chars_max: int = DESCRIPTION_CHARS_MAX) -> str:
+def described(error: BaseException, max_chars: int = DESCRIPTION_CHARS_MAX) -> str:
     """Class and message of an exception, the place in the user's code that raised it, and what caused it.
 
     ``KeyError: 'total' (/app/steps.py:12 in load); caused by ...``. A group with one exception is shown as that one.
     """
-    message_chars_max = chars_max // 2  # its place and what caused it need room, too
+    max_message_chars = max_chars // 2  # its place and what caused it need room, too
     causes = list(_causes(error))
     causes = [*causes[:_CAUSES_MAX], *causes[_CAUSES_MAX:][-1:]]  # the first cause of all says most
-    parts = [_one_line(one, message_chars_max) for one in causes]
-    return _cut(_plain("; caused by ".join(parts)), chars_max)
+    parts = [_one_line(one, max_message_chars) for one in causes]
+    return _cut(_plain("; caused by ".join(parts)), max_chars)
 
 
 def brief(problem: BaseException) -> str:
@@ -106,16 +106,16 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         following = None if cause is not None and type(cause).__name__ in _REMOTE else cause
 
 
-def _one_line(error: BaseException, chars_max: int) -> str:
+def _one_line(error: BaseException, max_chars: int) -> str:
     if isinstance(error, BaseExceptionGroup):
-        parts = [_one_line(one, chars_max // 2) for one in error.exceptions[:_GROUP_MAX]]
+        parts = [_one_line(one, max_chars // 2) for one in error.exceptions[:_GROUP_MAX]]
         more = len(error.exceptions) - len(parts)
-        return f"{type(error).__name__}: {_cut(str(error.message), chars_max)}: " + ", ".join(
+        return f"{type(error).__name__}: {_cut(str(error.message), max_chars)}: " + ", ".join(
             [*(f"[{part}]" for part in parts), *[f"and {more} more"] * (more > 0)]
         )
     # Cut twice: looking for secrets takes its time, and one that is cut in two is not found.
-    message = _cut("".join(traceback.format_exception_only(error)).strip() + _last_words(error), 4 * chars_max)
-    message = _cut(without_secrets(message), chars_max)
+    message = _cut("".join(traceback.format_exception_only(error)).strip() + _last_words(error), 4 * max_chars)
+    message = _cut(without_secrets(message), max_chars)
     place = _written(_place(error))
     return f"{message} ({place})" if place else message
 
@@ -179,5 +179,5 @@ def _plain(text: str) -> str:
     return text.encode("utf-8", "replace").decode()
 
 
-def _cut(text: str, chars_max: int) -> str:
-    return text if len(text) <= chars_max else text[: chars_max - 3] + "..."
+def _cut(text: str, max_chars: int) -> str:
+    return text if len(text) <= max_chars else text[: max_chars - 3] + "..."

@@ -32,7 +32,7 @@ class GroupSize:
 
     count: int
     count_min: int
-    count_max: int
+    max_count: int
     spare_since_s: float | None = None
     busiest: int = 0
 
@@ -40,7 +40,7 @@ class GroupSize:
 def resize(size: GroupSize, demand: Demand, now_s: float, idle_s: float) -> GroupSize:
     """The size after this round. One worker more for every request that waits; those go that were not needed for `idle_s`."""
     if demand.waiting:
-        count = min(size.count_max, size.count + demand.waiting)
+        count = min(size.max_count, size.count + demand.waiting)
         return replace(size, count=count, spare_since_s=None, busiest=0)
     if demand.busy >= size.count or size.count <= size.count_min:
         return replace(size, spare_since_s=None, busiest=0)
@@ -88,7 +88,7 @@ class _Group:
 class Groups:
     """The groups of one deployment. `plain` = the workers for steps without resources of their own; their number is fixed.
 
-    A group has `count_min` workers at first, and up to `count_max` while requests wait for one. A program that wraps a pipeline here waits
+    A group has `count_min` workers at first, and up to `max_count` while requests wait for one. A program that wraps a pipeline here waits
     until they have started; where runs came another way (by `resume_all`), their steps wait, which `look` sees.
     """
 
@@ -100,7 +100,7 @@ class Groups:
         operations: ActorOperations,
         *,
         count_min: int,
-        count_max: int,
+        max_count: int,
         idle_s: float,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
@@ -109,7 +109,7 @@ class Groups:
         self._plain = plain
         self._coordinators = coordinators
         self._operations = operations
-        self._count_min, self._count_max = count_min, count_max
+        self._count_min, self._max_count = count_min, max_count
         self._idle_s = idle_s
         self._clock, self._sleep = clock, sleep
         self._groups: dict[str, _Group] = {}
@@ -152,7 +152,7 @@ class Groups:
 
     async def _begin(self, name: str) -> _Group:
         workers = self._first(name)
-        group = self._groups[name] = _Group(GroupSize(len(workers), self._count_min, self._count_max), set(workers))
+        group = self._groups[name] = _Group(GroupSize(len(workers), self._count_min, self._max_count), set(workers))
         for worker in workers:
             await self._operations.start_worker(worker, name)
         return group
@@ -175,7 +175,7 @@ class Groups:
                 await self._begin(name)
             for name, group in self._groups.items():
                 await self._add_started(group)
-                if self._count_max > self._count_min:
+                if self._max_count > self._count_min:
                     await self._stop_drained(group)
                     await self._resize(name, group, waiting[name])
             await self._tell()

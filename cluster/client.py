@@ -44,11 +44,11 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.server import process_of
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.cluster import ray_session
 from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
 from agentraft_ray.events import event_of
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.messages import Announce
@@ -102,7 +102,7 @@ class Subscription:
 class CoordinatorClient:
     """One coordinator, as seen from a program.
 
-    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `lost_s_max` it is given up.
+    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `max_lost_s` it is given up.
     """
 
     def __init__(
@@ -111,12 +111,12 @@ class CoordinatorClient:
         peer: Peer,
         *,
         pauses_s: Sequence[float] = _PAUSES_S,
-        lost_s_max: float = _LOST_S_MAX,
+        max_lost_s: float = _LOST_S_MAX,
     ) -> None:
         self._client = client
         self._peer = peer
         self._pauses_s = pauses_s
-        self._lost_s_max = lost_s_max
+        self._max_lost_s = max_lost_s
         self._subscriptions: dict[str, list[Subscription]] = {}
         self._queue: list[Subscription] = []
         self._registered: set[bytes] = set()
@@ -331,7 +331,7 @@ class CoordinatorClient:
             except PeerLost as error:
                 lost_since = lost_since or loop.time()
                 lost_s = loop.time() - lost_since
-                if lost_s > self._lost_s_max:
+                if lost_s > self._max_lost_s:
                     message = f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can be resumed on another cluster"
                     raise StoreUnavailable(message) from None
                 await asyncio.sleep(next(pauses, self._pauses_s[-1]))
@@ -436,7 +436,7 @@ class Subscriber:
     def _steps(self) -> Sequence[StepRun]:
         """How each step went, read from the log; blocks."""
         state, limits = RunState(self.run_id), self._compiled.limits
-        commits = Commits(limits.result_steps_max)
+        commits = Commits(limits.max_result_steps)
         while True:
             batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
@@ -446,7 +446,7 @@ class Subscriber:
             if len(batch) < _READ_RECORDS_MAX:
                 break
         outputs = RunOutputs(
-            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher, limits.cached_outputs_bytes_max
+            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher, limits.max_cached_outputs_bytes
         )
         return steps_of(state, outputs, commits)
 

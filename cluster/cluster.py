@@ -229,19 +229,20 @@ class Cluster(ClusterClient):
         pipeline: Pipeline | str | ClusterCoordinator,
         tasks: Iterable[Task] | AsyncIterable[Task],
         *,
-        at_a_time: int = 1_000,
+        max_concurrency: int = 1_000,
         progress: bool | Callable[[Progress], None] = False,
         **settings: Any,
     ) -> Results:
         """Run a pipeline on many tasks; their results as they come, in a for loop or an async one.
 
-        `at_a_time` tasks run at once; further ones are taken from `tasks` as these end. `progress`: a line on standard error, or a function
-        of `Progress`. `settings` are those of `wrap` but for `on_event`. Runs that wait for a person come last, as results that wait,
-        unless they were decided by then; they do not count towards `at_a_time`. What passes by itself, as an outage does, is waited for.
+        `max_concurrency` tasks run at once; further ones are taken from `tasks` as these end. `progress`: a line on standard error, or a
+        function of `Progress`. `settings` are those of `wrap` but for `on_event`. Runs that wait for a person come last, as
+        results that wait, unless they were decided by then; they do not count towards `max_concurrency`.
+        `map` waits through transient failures.
         Tasks with their own ids can be mapped again after a crash: finished runs are answered from their logs, the rest resume.
         """
         coordinator = self._without_hook(pipeline, settings)
-        return Results(self, coordinator.compiled, tasks, at_a_time, progress)
+        return Results(self, coordinator.compiled, tasks, max_concurrency, progress)
 
     def submit(
         self, pipeline: Pipeline | str | ClusterCoordinator, task: Task, *, run_id: str | None = None, **settings: Any

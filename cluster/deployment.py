@@ -245,7 +245,7 @@ class EngineActors:
 
     async def _started(self, name: str, settings: EngineSettings) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + settings.start_s
+        deadline = loop.time() + settings.startup_timeout_s
         answered = False
         while (left_s := deadline - loop.time()) > 0:
             found = await self._operations.engine_state(name, min(left_s, _ASK_S))
@@ -258,7 +258,7 @@ class EngineActors:
             answered = answered or state is not None
             await self._sleep(_EVERY_S / 4)
         why = "its engine is still loading" if answered else "Ray has not started it; it may lack the CPUs or GPUs: see `ray status`"
-        raise InvalidConfig(f"the engine actor {name} for {settings.model} was not ready within {settings.start_s:g} s: {why}")
+        raise InvalidConfig(f"the engine actor {name} for {settings.model} was not ready within {settings.startup_timeout_s:g} s: {why}")
 
 
 def wanted_in(figures: Figures | None) -> list[EngineSettings]:
@@ -295,7 +295,7 @@ def coordinator_settings(settings: ClusterSettings) -> CoordinatorSettings:
         store_spec_of(settings, limits),
         {"": [names.worker(settings.name, "", number) for number in range(settings.worker_count)]},
         [names.verifier(settings.name, number) for number in range(settings.verifier_count)],
-        settings.runs_max,
+        settings.max_runs,
         key.get_secret_value() if key is not None else "",
         limits,
     )
@@ -315,7 +315,7 @@ class Deployment:
         coordinators = [names.coordinator(settings.name, index) for index in range(spec.coordinators)]
         self._groups = Groups(
             settings.name, spec.groups[""], coordinators, self,
-            count_min=settings.group_workers, count_max=settings.group_count_max, idle_s=settings.group_idle_s,
+            count_min=settings.group_workers, max_count=settings.max_group_count, idle_s=settings.group_idle_s,
         )  # fmt: skip
         self._engines = EngineActors(settings.name, spec.verifiers, self, count=settings.engines)
         self._supervisor = Supervisor(self._actor_factory, self._children(), self._report)
@@ -330,7 +330,7 @@ class Deployment:
         loop = asyncio.get_running_loop()
         self._watches = [loop.create_task(self._watch_places(), name="places")]
         try:
-            async with asyncio.timeout(self._settings.start_s):
+            async with asyncio.timeout(self._settings.startup_timeout_s):
                 await self._supervisor.start()
         except TimeoutError:
             await self._refuse_missing(list(self._actor_factory.places))
@@ -354,7 +354,7 @@ class Deployment:
         if missing:
             _log.warning("step %r asks for %s, which no node has now; waiting for one that does", step.name, missing)
         try:
-            await self._refuse_missing(workers, wait_s=self._settings.start_s)
+            await self._refuse_missing(workers, wait_s=self._settings.startup_timeout_s)
         except InvalidConfig as error:
             missing = ray_session.missing_resources(step)
             why = f"it asks for {missing}, which no node of this Ray cluster has; add one, or ask for less" if missing else str(error)
@@ -454,7 +454,7 @@ class Deployment:
         store, key = encode(spec.store), spec.encryption_key.encode() or None
         documents = partial(cluster_store, spec.store, name, spec.encryption_key)
         # They end with this program, and so with its node; on any other one they would end with that one too.
-        here = ray_session.node_id() if settings.control_here else None
+        here = ray_session.node_id() if settings.colocate_control_plane else None
         breaker = (encode(BreakerSettings(f"breakers:{name}")), documents)
         children = [
             self._child(names.store(name), Placement("store", lambda: (store,), node_id=here)),
@@ -480,9 +480,9 @@ class Deployment:
         return ChildSpec(
             name,
             place.role,
-            restarts_max=settings.restarts_max,
-            hung_s=settings.worker_hung_s if is_worker else settings.hung_s,
-            overdue_threads_max=_OVERDUE_THREADS_MAX if place.role == "worker" else None,
+            max_restarts=settings.max_restarts,
+            unresponsive_timeout_s=settings.worker_unresponsive_timeout_s if is_worker else settings.unresponsive_timeout_s,
+            max_overdue_threads=_OVERDUE_THREADS_MAX if place.role == "worker" else None,
         )
 
     def _worker(self, name: str, group: str) -> ChildSpec:
@@ -550,8 +550,9 @@ class Deployment:
             if loop.time() >= deadline:
                 some = ", ".join(missing[:5])
                 raise InvalidConfig(
-                    f"{len(missing)} of {len(wanted)} actors did not start within {self._settings.start_s:g} s ({some}). Ray may lack the "
-                    "CPUs, GPUs or resources that they claim: see `ray status`, and lower workers=, worker_cpus= or num_gpus="
+                    f"{len(missing)} of {len(wanted)} actors did not start within {self._settings.startup_timeout_s:g} s ({some}). "
+                    "Ray may lack the CPUs, GPUs or resources that they claim: see `ray status`, "
+                    "and lower workers=, worker_cpus= or num_gpus="
                 )
             await asyncio.sleep(_POLL_S)
 

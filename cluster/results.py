@@ -44,15 +44,15 @@ class Results:
         cluster: ClusterClient,
         compiled: CompiledPipeline,
         tasks: Iterable[Task] | AsyncIterable[Task],
-        at_a_time: int,
+        max_concurrency: int,
         progress: bool | Callable[[Progress], None],
     ) -> None:
-        if at_a_time < 1:
-            raise InvalidConfig(f"at_a_time={at_a_time} must be at least 1")
+        if max_concurrency < 1:
+            raise InvalidConfig(f"max_concurrency={max_concurrency} must be at least 1")
         self._cluster = cluster
         self._compiled = compiled
         self._tasks = tasks
-        self._at_a_time = at_a_time
+        self._at_a_time = max_concurrency
         self._tally = Tally(len(tasks) if isinstance(tasks, Sized) else None)
         self._report = ProgressLine() if progress is True else progress or None
         self._under_way = 0

@@ -133,7 +133,7 @@ class ClusterSettings(LayeredSettings):
     workers: int | None = Field(None, ge=1, description="workers for steps that ask for no resources; default: one per CPU, at most 8")
     worker_cpus: float = Field(0.5, ge=0, description="CPUs that each of those claims")
     group_workers: int = Field(1, ge=1, description="workers for each group of steps that ask for resources of their own, at the least")
-    group_workers_max: int | None = Field(None, ge=1, description="as many of them at the most, while steps wait for one; default: no more")
+    max_group_workers: int | None = Field(None, ge=1, description="as many of them at the most, while steps wait for one; default: no more")
     group_idle_s: float = Field(60.0, gt=0, description="workers beyond the least that were not needed for so long are ended")
     verifiers: int | None = Field(None, ge=1, description="verifier actors; default: 1, or 2 if Ray has several nodes with CPUs")
     verifier_cpus: float = Field(0.1, ge=0, description="CPUs that each of them claims")
@@ -151,12 +151,14 @@ class ClusterSettings(LayeredSettings):
         (), description='environment variables with secrets that steps with isolate="process" get; all others are hidden from them'
     )
     lease_ttl_s: float = Field(10.0, gt=0, description="after so long without a heartbeat another coordinator takes over")
-    start_s: float = Field(120.0, gt=0, description="how long actors may take to be placed and to answer for the first time")
-    hung_s: float = Field(30.0, gt=0, description="an actor that does not answer for so long is restarted")
-    worker_hung_s: float = Field(300.0, gt=0, description="the same for workers and verifiers, whose loops a step may block for a while")
-    restarts_max: int = Field(10, ge=1, description="restarts of one actor in a minute; one that needs more is left alone for a while")
-    runs_max: int = Field(20_000, ge=1, description="runs that one coordinator holds at a time; further ones wait to be admitted")
-    control_here: bool = Field(
+    startup_timeout_s: float = Field(120.0, gt=0, description="how long actors may take to be placed and to answer for the first time")
+    unresponsive_timeout_s: float = Field(30.0, gt=0, description="an actor that does not answer for so long is restarted")
+    worker_unresponsive_timeout_s: float = Field(
+        300.0, gt=0, description="the same for workers and verifiers, whose loops a step may block for a while"
+    )
+    max_restarts: int = Field(10, ge=1, description="restarts of one actor in a minute; one that needs more is left alone for a while")
+    max_runs: int = Field(20_000, ge=1, description="runs that one coordinator holds at a time; further ones wait to be admitted")
+    colocate_control_plane: bool = Field(
         True, description="keep the store actor, the breaker and the coordinators on the node of this program, with which they end anyway"
     )
     num_cpus: int | None = Field(None, ge=1, description="CPUs of a Ray that is started here; default: those of the machine")
@@ -170,9 +172,9 @@ class ClusterSettings(LayeredSettings):
     resume_all: bool = Field(False, description="at start, resume every unfinished run of the store, except those that wait for a person")
 
     @property
-    def group_count_max(self) -> int:
+    def max_group_count(self) -> int:
         """Workers of a group with resources, at the most."""
-        return max(self.group_workers, self.group_workers_max or 0)
+        return max(self.group_workers, self.max_group_workers or 0)
 
     @property
     def worker_count(self) -> int:

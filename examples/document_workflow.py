@@ -39,7 +39,7 @@ _NO_MODEL = (
 
 def research_agent(ctx: StepContext) -> str:
     return (
-        f"Sources for: {ctx.task.goal}. (1) Q3 ledger: revenue 4.2M, up from 3.9M in Q2. (2) Support desk: 312 tickets, 41 "
+        f"Sources for: {ctx.task.goal}. (1) Q3 client: revenue 4.2M, up from 3.9M in Q2. (2) Support desk: 312 tickets, 41 "
         "of them about exports. (3) Hiring plan: two engineers start in October."
     )
 

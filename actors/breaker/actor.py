@@ -42,11 +42,11 @@ class PolicyBreakers:
     Versions mean something only within one incarnation of the actor, so they are not in the snapshot.
     """
 
-    def __init__(self, policy: BreakerPolicy, clients_max: int, after_generation: int) -> None:
+    def __init__(self, policy: BreakerPolicy, max_clients: int, after_generation: int) -> None:
         self.version = 0
         self.open: set[str] = set()  # open or half-open
         self._breakers = ScopedBreakers(policy, after_generation=after_generation)
-        self._clients_max = clients_max
+        self._max_clients = max_clients
         self._heard: OrderedDict[str, int] = OrderedDict()  # coordinator -> number of its last report
         self._changed: OrderedDict[str, int] = OrderedDict()  # scope -> version of its last change, oldest first
 
@@ -66,7 +66,7 @@ class PolicyBreakers:
             return False
         self._heard[report.client] = report.number
         self._heard.move_to_end(report.client)
-        if len(self._heard) > self._clients_max:
+        if len(self._heard) > self._max_clients:
             self._heard.popitem(last=False)
         first = self.first_generation
         for seen in report.scopes:
@@ -140,7 +140,7 @@ class PolicyBreakers:
         self.version += 1
         self._changed[scope] = self.version
         self._changed.move_to_end(scope)
-        if len(self._changed) > self._breakers.policy.scopes_max:
+        if len(self._changed) > self._breakers.policy.max_scopes:
             self._changed.popitem(last=False)
         if self._breakers.standing(scope, now_s).state is BreakerState.CLOSED:
             self.open.discard(scope)
@@ -267,11 +267,11 @@ class BreakerActor(ControlledActor):
         if found is not None:
             self._by_policy.move_to_end(policy)
             return found
-        while len(self._by_policy) >= self._settings.policies_max:
+        while len(self._by_policy) >= self._settings.max_policies:
             quiet = (name for name, breakers in self._by_policy.items() if not breakers.open)
             gone = self._by_policy.pop(next(quiet, next(iter(self._by_policy))))
             self._after_generation = max(self._after_generation, gone.generations + 1)
-        made = PolicyBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy), self._settings.clients_max, self._after_generation)
+        made = PolicyBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy), self._settings.max_clients, self._after_generation)
         self._by_policy[policy] = made
         return made
 
@@ -351,7 +351,7 @@ class BreakerActor(ControlledActor):
             policies = [(policy, breakers.snapshot(lean=lean)) for policy, breakers in self._by_policy.items()]
             plain = {"version": _SNAPSHOT_VERSION, "after_generation": self._after_generation, "desks": policies}
             data = zlib.compress(encode(plain), level=1)  # ids of attempts that begin alike: a tenth is left of them
-            if len(data) <= self._settings.document_bytes_max:
+            if len(data) <= self._settings.max_document_bytes:
                 break
         return data
 

@@ -42,18 +42,18 @@ class ScopeReplica:
     `open_until_s` is None while the scope is closed. `successes` = those since the last failure here; more than a window of them never
     matters. The last `unreported` of them are not in `outcomes` yet. `is_healthy` as the actor said last. `tripped_in` = number of the
     report that says why it was opened here: failures, or (`is_shut`) a service that asked for a pause. It is open for at most
-    `open_s_max`.
+    `max_open_s`.
     """
 
     __slots__ = (
-        "ask_at_s", "generation", "is_dirty", "is_healthy", "is_shut", "known_version", "open_s_max", "open_until_s", "outcomes",
+        "ask_at_s", "generation", "is_dirty", "is_healthy", "is_shut", "known_version", "max_open_s", "open_until_s", "outcomes",
         "successes", "tripped_in", "unreported",
     )  # fmt: skip
 
     def __init__(self, generation: int, window: int) -> None:
         self.generation = generation
         self.open_until_s: float | None = None
-        self.open_s_max = 0.0
+        self.max_open_s = 0.0
         self.is_shut = False
         self.ask_at_s = 0.0
         self.successes: deque[LocalPermit] = deque(maxlen=window)
@@ -160,7 +160,7 @@ class CoordinatorBreakers:
         if found.open_until_s is not None and found.open_until_s >= until_s:
             return
         found.open_until_s = found.ask_at_s = until_s
-        found.open_s_max = for_s
+        found.max_open_s = for_s
         found.tripped_in, found.is_shut = _UNTOLD, True
         self._open.add(scope)
         self._shut[scope] = for_s
@@ -200,7 +200,7 @@ class CoordinatorBreakers:
         """The report that is due. It stays in flight until `reported`."""
         self._number += 1
         scopes: list[ScopeOutcomes] = []
-        room = self.timings.report_outcomes_max
+        room = self.timings.max_report_outcomes
         for scope in list(self._dirty):
             if room <= 0:
                 break
@@ -305,7 +305,7 @@ class CoordinatorBreakers:
     def _open_until_s(self, found: ScopeReplica, now_s: float) -> float:
         if found.open_until_s is None:
             return now_s
-        longest_s = max(self.policy.cooldown_s, found.open_s_max)
+        longest_s = max(self.policy.cooldown_s, found.max_open_s)
         if found.open_until_s > now_s + longest_s:  # the clock went back
             found.open_until_s = found.ask_at_s = now_s + longest_s
         return found.open_until_s
@@ -357,12 +357,12 @@ class CoordinatorBreakers:
             return found
         found.ask_at_s = now_s + word.retry_in_s
         found.open_until_s = found.ask_at_s if word.state is BreakerState.OPEN else now_s
-        found.open_s_max = word.retry_in_s
+        found.max_open_s = word.retry_in_s
         self._open.add(word.scope)
         return found
 
     def _meet(self, scope: str) -> ScopeReplica:
-        if len(self._scopes) >= self.policy.scopes_max:
+        if len(self._scopes) >= self.policy.max_scopes:
             quiet = (name for name, found in self._scopes.items() if found.open_until_s is None and not found.is_dirty)
             gone = next(quiet, next(iter(self._scopes)))
             del self._scopes[gone]

@@ -103,7 +103,7 @@ class _Frames(asyncio.Protocol):
     def __init__(self) -> None:
         self.transport: Any = None
         self._buffer = bytearray()
-        self._size_max = FRAME_BYTES_MAX
+        self._max_size = FRAME_BYTES_MAX
         self._send_key = self._receive_key = b""
         self._sent = self._received = 0
 
@@ -141,7 +141,7 @@ class _Frames(asyncio.Protocol):
         at = 0
         while len(buffer) - at >= _HEAD.size:
             size = _HEAD.unpack_from(buffer, at)[0]
-            if size > self._size_max:
+            if size > self._max_size:
                 self.refuse(f"a frame of {size} bytes")
                 return
             start = at + _HEAD.size
@@ -288,7 +288,7 @@ class _Serving(_Frames):
         if self._is_known:
             return
         _prepare(transport)
-        self._size_max = _GREETING_BYTES
+        self._max_size = _GREETING_BYTES
         self._count_down(_HANDSHAKE_TICKS)
         if not self._server.admit_stranger():
             self.refuse("too many connections without a proof")
@@ -330,7 +330,7 @@ class _Serving(_Frames):
             self.send_frame(b"")
 
     def _trust(self) -> None:
-        self._is_known, self._size_max = True, FRAME_BYTES_MAX
+        self._is_known, self._max_size = True, FRAME_BYTES_MAX
 
     def _count_down(self, ticks: int) -> None:
         if ticks:
@@ -373,7 +373,7 @@ class Line(_Frames):
         self.name = name
         self.incarnation = incarnation
         if not is_known:
-            self._size_max = 2 * _PROOF_BYTES
+            self._max_size = 2 * _PROOF_BYTES
         self._ping = ping
         self._watch: asyncio.Task[None] | None = None
         self.is_lost = False
@@ -438,7 +438,7 @@ class Line(_Frames):
             raise ConnectionError(f"{address.host}:{address.port} does not have the key of {self.name}")
         self.send_frame(hmac.digest(address.key, b"client" + nonces, "sha256"))
         self.secure(address.key, nonces, is_server=False)
-        self._size_max = FRAME_BYTES_MAX
+        self._max_size = FRAME_BYTES_MAX
 
     async def _upgrade(self, tls: ssl.SSLContext) -> None:
         """Start TLS between the two empty frames of `_Serving._upgrade`."""

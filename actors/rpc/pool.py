@@ -58,7 +58,7 @@ class Pool:
     """Sends requests to any of its peers and passes replies on as they come.
 
     `on_replies` gets what came back, `on_lost` the requests that were open at a peer that was lost. `definitions` gives the encoded
-    definition to load at a peer that does not know it. `credits_max` bounds what one peer holds at a time. Nothing new is sent while
+    definition to load at a peer that does not know it. `max_credits` bounds what one peer holds at a time. Nothing new is sent while
     `is_late` holds: a coordinator whose lease is late must not start steps of runs that others may own. A peer that gets a message later
     than `good_for_s` after it was sent (0: no limit) returns its requests: the sender may have been suspended meanwhile. A peer that no
     longer knows us has restarted, or our successor has told it to forget us: it gets nothing before `confirm` returns, which has then made
@@ -73,7 +73,7 @@ class Pool:
         on_replies: Callable[[Sequence[Reply]], None],
         on_lost: Callable[[Sequence[Any]], None],
         *,
-        credits_max: int = 2_000,
+        max_credits: int = 2_000,
         timings: Timings | None = None,
         is_late: Callable[[], bool] = lambda: False,
         good_for_s: float = 0.0,
@@ -87,7 +87,7 @@ class Pool:
         self.definitions = definitions
         self.on_replies = on_replies
         self.on_lost = on_lost
-        self.credits_max = credits_max
+        self.max_credits = max_credits
         self.queue: deque[AnyRequest] = deque()
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
@@ -238,7 +238,7 @@ class PoolPeer:
     @property
     def room(self) -> int:
         """How many more requests it may hold."""
-        return self.pool.credits_max - len(self.open) + len(self._waits)
+        return self.pool.max_credits - len(self.open) + len(self._waits)
 
     @property
     def has_room(self) -> bool:
@@ -413,8 +413,8 @@ class PoolPeer:
         self._is_resting = True
         timings, now = self.pool.timings, time.monotonic()
         if why:
-            was_long_ago = now - self._rests_until > timings.rest_s_max
-            self._last_rest_s = timings.rest_s if was_long_ago else min(2 * self._last_rest_s, timings.rest_s_max)
+            was_long_ago = now - self._rests_until > timings.max_rest_s
+            self._last_rest_s = timings.rest_s if was_long_ago else min(2 * self._last_rest_s, timings.max_rest_s)
             self._rests_until = now + self._last_rest_s
             _log.warning("%s returns requests: %s. Others get them; it gets none for %.3g s", self.name, why, self._last_rest_s)
         asyncio.get_running_loop().call_later(timings.rest_s, self._rested)

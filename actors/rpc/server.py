@@ -221,10 +221,10 @@ class _Client:
 class Subscriptions:
     """The queues of all clients. A client that does not ask for long is forgotten, with its queue. `name` is unique to this process."""
 
-    def __init__(self, name: str, *, hold_s: float = 2.0, silent_s_max: float = 60.0, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, name: str, *, hold_s: float = 2.0, max_silent_s: float = 60.0, clock: Callable[[], float] = time.monotonic) -> None:
         self._name = name
         self._hold_s = hold_s
-        self._silent_s_max = silent_s_max
+        self._max_silent_s = max_silent_s
         self._clock = clock
         self._sessions = 0
         self._clients: dict[str, _Client] = {}
@@ -282,6 +282,6 @@ class Subscriptions:
 
     def forget_silent(self) -> None:
         """Remove the clients that are gone."""
-        since = self._clock() - self._silent_s_max
+        since = self._clock() - self._max_silent_s
         for name in [name for name, found in self._clients.items() if found.asked_at < since]:
             del self._clients[name]

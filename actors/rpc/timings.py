@@ -17,7 +17,7 @@ class BreakerTimings:
     poll_s: float = 1.0  # how often the actor is asked for changes while a scope is open, or permits are in use
     poll_half_open_s: float = 0.5  # the same once a cooldown is over: closed again is what parked runs wait for
     retry_s: float = 1.0  # a run that meets a half-open scope comes back after 1 to 2 times this
-    report_outcomes_max: int = 20_000  # in one report; what is over waits for the next one
+    max_report_outcomes: int = 20_000  # in one report; what is over waits for the next one
 
 
 @dataclass(frozen=True)
@@ -29,13 +29,13 @@ class Timings:
     others_poll_s: float = 1.0  # the leases of the other coordinators are looked at
     collect_hold_s: float = 2.0  # a client that asks for notifications is answered at the latest
     room_wait_s: float = 1.0  # a submission to a full coordinator is answered at the latest, to be made again
-    silent_s_max: float = 60.0  # a client that has not asked for so long is gone; it asks for its runs again when it comes back
+    max_silent_s: float = 60.0  # a client that has not asked for so long is gone; it asks for its runs again when it comes back
     load_wait_s: float = 30.0  # a definition is refused if none of the workers that must load it answers for so long
     stall_s: float = 10.0  # after this without an answer to an exchange, its peer is pinged
     ping_s: float = 5.0  # a ping without an answer for so long: the peer is lost
     return_pauses_s: tuple[float, ...] = (0.05, 0.1, 0.2, 0.4, 0.8)  # between checks for a lost peer, then every second
     disown_s: float = 1.0  # to tell a worker whose requests to forget, before runs are taken over
     rest_s: float = 0.5  # a worker that returns requests gets none for so long
-    rest_s_max: float = 60.0  # the same for one that cannot do them, while others can: twice as long each time
+    max_rest_s: float = 60.0  # the same for one that cannot do them, while others can: twice as long each time
     clock: Callable[[], float] = time.monotonic
     breakers: BreakerTimings = field(default_factory=BreakerTimings)

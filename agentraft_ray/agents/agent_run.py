@@ -165,7 +165,7 @@ class AgentRun:
         """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
         journal = self.journal
         text = f"May the agent call {tool} with {as_json(arguments)}?"
-        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.payload_bytes_max)
+        question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes)
         is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
         return journal.question(parent, question, None, key, known="yes" if is_repeat else None)
 

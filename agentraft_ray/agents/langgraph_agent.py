@@ -57,7 +57,7 @@ def langgraph(
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     on_outage: Literal["wait", "raise"] = "wait",
-    steps_max: int | None = None,
+    max_steps: int | None = None,
 ) -> StepFunction:
     """Return a step function that runs a compiled graph, such as the result of `create_agent`.
 
@@ -80,7 +80,7 @@ def langgraph(
         effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the graph's own fallback can run.
-        steps_max: Overrides the graph's `recursion_limit`.
+        max_steps: Overrides the graph's `recursion_limit`.
 
     Raises:
         InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
@@ -99,8 +99,8 @@ def langgraph(
         agent = AgentRun(ctx, graph.get_name(), state=None if context is None else state, effects=effects, repeatable=repeatable)
         graph_run = GraphRun(agent, await _hints(agent), frozenset(effects), on_outage, is_serial=state.is_mutable)
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
-        if steps_max is not None:
-            config["recursion_limit"] = steps_max
+        if max_steps is not None:
+            config["recursion_limit"] = max_steps
         initial = with_stable_ids(_initial_state(await awaited(prompt(ctx)), messages), graph.channels, graph_run.seed, renew=True)
         # A graph around this run must not become the parent of this graph.
         with Frame(graph_run, is_graph_only=True).entered(), setting(var_child_runnable_config, None):

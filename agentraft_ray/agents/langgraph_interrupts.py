@@ -107,7 +107,7 @@ async def with_interrupts(frame: Frame, scope: Scope, config: RunnableConfig, wo
 
 async def ask(run: GraphRun, scope: Scope, text: str, options: Sequence[str] = (), form: AnswerForm | None = None) -> Any:
     """Return a human's answer to a question."""
-    question = checked_question(text, options, form, None, None, run.journal.execution.limits.payload_bytes_max)
+    question = checked_question(text, options, form, None, None, run.journal.execution.limits.max_payload_bytes)
     return await resolved(run.journal.question(scope, question, form, b""))
 
 

@@ -41,11 +41,11 @@ class BreakerPolicy:
     failure_share: float = 0.5
     permit_ttl_s: float = 3600.0  # longer than a step may sensibly take; only bounds what lost permits occupy
     probe_ttl_s: float = 60.0  # doubled for every probe lost in a row, so that a step slower than this can still report
-    scopes_max: int = 10_000  # the oldest closed scope is forgotten for a new one
-    counted_max: int = 10_000  # attempts remembered so that none counts twice
+    max_scopes: int = 10_000  # the oldest closed scope is forgotten for a new one
+    max_counted: int = 10_000  # attempts remembered so that none counts twice
 
     def __post_init__(self) -> None:
-        least = {"failure_threshold": 1, "runs_min": 1, "scopes_max": 1, "counted_max": 1, "cooldown_s": 0}
+        least = {"failure_threshold": 1, "runs_min": 1, "max_scopes": 1, "max_counted": 1, "cooldown_s": 0}
         for name, low in least.items():
             if getattr(self, name) < low:
                 raise InvalidConfig(f"breaker policy: {name}={getattr(self, name)} must be at least {low}")
@@ -355,7 +355,7 @@ class ScopedBreakers:
             return None
         self._counted.add(key)
         self._counted_in_order.append(key)
-        if len(self._counted_in_order) > self.policy.counted_max:
+        if len(self._counted_in_order) > self.policy.max_counted:
             self._counted.discard(self._counted_in_order.popleft())
         found.window.add(run_id, failed, self.policy)
         if not failed or not found.window.is_cascade(self.policy):
@@ -394,7 +394,7 @@ class ScopedBreakers:
         return made
 
     def _make_room(self) -> None:
-        if len(self._scopes) < self.policy.scopes_max:
+        if len(self._scopes) < self.policy.max_scopes:
             return
         closed = (name for name, found in self._scopes.items() if found.tripped_at_s is None)
         del self._scopes[next(closed, next(iter(self._scopes)))]

@@ -410,7 +410,7 @@ def check_document(name: str, data: bytes, limit_bytes: int) -> None:
     """Raises PayloadTooLarge for a document that is over the limit; shared by the stores."""
     if len(data) > limit_bytes:
         raise PayloadTooLarge(
-            f"document {name!r} has {len(data)} bytes, over the limit of {limit_bytes}: store less, or raise document_bytes_max",
+            f"document {name!r} has {len(data)} bytes, over the limit of {limit_bytes}: store less, or raise max_document_bytes",
             document=name,
             size_bytes=len(data),
             limit_bytes=limit_bytes,

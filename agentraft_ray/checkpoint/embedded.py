@@ -266,12 +266,12 @@ class EmbeddedServer:
     As a context manager it gives the URL: ``with EmbeddedServer(directory) as url: ...``.
     """
 
-    def __init__(self, directory: Path | str | None = None, *, start_s: float = 15.0, load_s: float = 600.0) -> None:
-        """No I/O yet. `start_s` = time for a server to answer, `load_s` = time for it to load a long log."""
+    def __init__(self, directory: Path | str | None = None, *, startup_timeout_s: float = 15.0, load_s: float = 600.0) -> None:
+        """No I/O yet. `startup_timeout_s` = time for a server to answer, `load_s` = time for it to load a long log."""
         self.directory = data_directory(directory)
         self._socket = _socket_of(self.directory)
         self._clean = self.directory / "server.clean"  # there while the log is one that a server closed
-        self._start_s = start_s
+        self._start_s = startup_timeout_s
         self._load_s = load_s
         self._users_fd: int | None = None
         self._mutex = threading.RLock()
@@ -329,7 +329,7 @@ class EmbeddedServer:
         """Stop using the server; the last user stops it. Does nothing when this object has not joined.
 
         Raises:
-            StoreUnavailable: another process has been starting or stopping the server for longer than `start_s`.
+            StoreUnavailable: another process has been starting or stopping the server for longer than `startup_timeout_s`.
         """
         with self._mutex:
             if self._users_fd is None:

@@ -164,7 +164,7 @@ class GroupCommit:
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
         retention_ms = int(limits.retention_s * 1000)
-        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), limits.inbox_max)
+        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), limits.max_inbox)
 
     async def submit(self, write: Write) -> Reply:
         """Send a write of one item with the next batch; the script's answer to it.
@@ -198,7 +198,7 @@ class GroupCommit:
             self._freed.set()
 
     def _is_full(self, more: int) -> bool:
-        return self._held > 0 and self._held + more > self._limits.queued_appends_max
+        return self._held > 0 and self._held + more > self._limits.max_queued_appends
 
     def note(self, move: str, run_id: str) -> None:
         """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
@@ -242,7 +242,7 @@ class GroupCommit:
 
     def _take(self) -> list[BatchPart]:
         batch: list[BatchPart] = []
-        room_runs, room_bytes = self._limits.batch_runs_max, self._limits.batch_bytes_max
+        room_runs, room_bytes = self._limits.max_batch_runs, self._limits.max_batch_bytes
         while self._queue and room_runs:
             write = self._queue[0]
             positions, size = write.take(room_runs, room_bytes, at_least_one=not batch)

@@ -235,8 +235,8 @@ class LogTable:
         row = self._row(run_id)
         if row is None or row.status == "finished" or command.id in row.command_ids:
             return False
-        if len(row.inbox) >= self.limits.inbox_max:
-            raise inbox_full(run_id, self.limits.inbox_max)
+        if len(row.inbox) >= self.limits.max_inbox:
+            raise inbox_full(run_id, self.limits.max_inbox)
         row.command_ids.add(command.id)
         row.inbox[command.id] = command.body
         return True
@@ -265,7 +265,7 @@ class LogTable:
 
     def put_document(self, name: str, data: bytes) -> None:
         """Store a document."""
-        check_document(name, data, self.limits.document_bytes_max)
+        check_document(name, data, self.limits.max_document_bytes)
         self.documents[name] = data
 
     def lease_alive(self, owner: str) -> bool:

@@ -509,7 +509,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         reply = await here.writer.submit(one_write(Op.PUSH, run_id, fields, self.keys.run(check_run_id(run_id))))
         if isinstance(reply, list):
             if reply[0] == b"full":
-                raise inbox_full(run_id, self.limits.inbox_max)
+                raise inbox_full(run_id, self.limits.max_inbox)
             raise refused(run_id, reply, self._calls.shown_url)
         return bool(reply)
 
@@ -653,7 +653,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     # --- documents -----------------------------------------------------------------------------------------------------------
 
     async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data, self.limits.document_bytes_max)
+        check_document(name, data, self.limits.max_document_bytes)
         here = await self._calls.here()
         reply = await here.writer.submit(one_write(Op.PUT, DOCUMENTS, (name.encode(), data), (self.keys.documents,)))
         if isinstance(reply, list):

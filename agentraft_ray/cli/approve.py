@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-from agentraft_ray.cli.options import RunOptions, by_option, json_option, ledger_of, run_options, store_options
+from agentraft_ray.cli.options import RunOptions, by_option, client_of, json_option, run_options, store_options
 from agentraft_ray.cli.output import Printer
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint.base import RunStore
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster.settings import ClusterSettings
-    from agentraft_ray.ledger import Ledger
     from agentraft_ray.protocol.plan import Plan
 
 __all__ = ["answer", "approve", "cancel", "deny", "fork"]
@@ -79,9 +79,9 @@ def answer(run_id: str, answer: str, question: str, by: str, printer: Printer, p
     """
 
     async def decide() -> str | None:
-        async with ledger_of(place) as ledger:
-            await ledger.answer(run_id, answer, question=question, by=by)
-            return await _to_resume(ledger, run_id)
+        async with client_of(place) as client:
+            await client.answer(run_id, answer, question=question, by=by)
+            return await _to_resume(client, run_id)
 
     unattended = asyncio.run(decide())
     if printer.as_json:
@@ -106,8 +106,8 @@ def cancel(run_id: str, by: str, printer: Printer, place: ClusterSettings) -> No
     """
 
     async def decide() -> bool:
-        async with ledger_of(place) as ledger:
-            return await ledger.cancel(run_id, by=by)
+        async with client_of(place) as client:
+            return await client.cancel(run_id, by=by)
 
     is_ended = asyncio.run(decide())
     if printer.as_json:
@@ -152,9 +152,9 @@ def fork(
         raise click.UsageError("--verifier and the settings of runs go with --pipeline; else the fork has those of its origin")
 
     async def decide() -> str:
-        async with ledger_of(place) as ledger:
-            plan = await _plan_here(ledger.store, pipeline, verifier, settings, place) if pipeline else None
-            return await ledger.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys)
+        async with client_of(place) as client:
+            plan = await _plan_here(client.store, pipeline, verifier, settings, place) if pipeline else None
+            return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys)
 
     made = asyncio.run(decide())
     if printer.as_json:
@@ -187,11 +187,11 @@ def _decide(
     place: ClusterSettings,
 ) -> None:
     async def decide() -> tuple[str, str | None]:
-        async with ledger_of(place) as ledger:
-            about = step or await _waiting(ledger, run_id)
-            call = ledger.approve if kind == "approve" else ledger.deny
+        async with client_of(place) as client:
+            about = step or await _waiting(client, run_id)
+            call = client.approve if kind == "approve" else client.deny
             await call(run_id, about, by=by, note=note, digest=digest)
-            return about, await _to_resume(ledger, run_id)
+            return about, await _to_resume(client, run_id)
 
     about, unattended = asyncio.run(decide())
     if printer.as_json:
@@ -202,14 +202,14 @@ def _decide(
         printer.note(f"a server or cluster that serves its pipeline resumes it; else: agentraft resume {unattended}")
 
 
-async def _to_resume(ledger: Ledger, run_id: str) -> str | None:
+async def _to_resume(client: Client, run_id: str) -> str | None:
     """Return the run to resume so that `run_id` continues, or None if a coordinator is driving it."""
-    root = [run_id, *await ledger.ancestors(run_id)][-1]
-    return None if (await ledger.view(root, steps_count=0)).owner_alive else root
+    root = [run_id, *await client.ancestors(run_id)][-1]
+    return None if (await client.view(root, steps_count=0)).owner_alive else root
 
 
-async def _waiting(ledger: Ledger, run_id: str) -> str:
-    view = await ledger.view(run_id, steps_count=0)
+async def _waiting(client: Client, run_id: str) -> str:
+    view = await client.view(run_id, steps_count=0)
     steps = [wait.step for wait in view.waits if wait.about != "question"]
     if len(steps) == 1:
         return steps[0]

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agentraft_ray.cli.options import Duration, json_option, ledger_of, store_options
+from agentraft_ray.cli.options import Duration, client_of, json_option, store_options
 from agentraft_ray.cli.output import FAILED, OK, Printer, count
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint import PruneReport
+    from agentraft_ray.client import AuditReport
     from agentraft_ray.cluster.settings import ClusterSettings
-    from agentraft_ray.ledger import AuditReport
 
 __all__ = ["audit", "prune"]
 
@@ -72,8 +72,8 @@ def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSett
     """
 
     async def remove() -> PruneReport:
-        async with ledger_of(place) as ledger:
-            return await ledger.prune(older_than_s=older_than, dry_run=dry_run)
+        async with client_of(place) as client:
+            return await client.prune(older_than_s=older_than, dry_run=dry_run)
 
     report = asyncio.run(remove())
     if printer.as_json:
@@ -87,23 +87,23 @@ async def _audited(
     run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Path | None, place: ClusterSettings
 ) -> list[AuditReport]:
     if file is not None:
+        from agentraft_ray.client import audit_file  # noqa: PLC0415
         from agentraft_ray.cluster.stores import cipher_of  # noqa: PLC0415
-        from agentraft_ray.ledger import audit_file  # noqa: PLC0415
 
         return [await audit_file(file.read_text(), cipher_of(place))]  # noqa: ASYNC240 - nothing else runs meanwhile
-    async with ledger_of(place) as ledger:
+    async with client_of(place) as client:
         wanted = list(run_ids)
         if is_all:
             after = None
             while True:
-                page = await ledger.page(limit=500, after=after)
+                page = await client.page(limit=500, after=after)
                 wanted += [run.run_id for run in page.runs]
                 after = page.next
                 if after is None:
                     break
         if export is not None:
-            export.write_text(await ledger.export(wanted[0]))  # noqa: ASYNC240
-        return [await ledger.audit(run_id) for run_id in dict.fromkeys(wanted)]
+            export.write_text(await client.export(wanted[0]))  # noqa: ASYNC240
+        return [await client.audit(run_id) for run_id in dict.fromkeys(wanted)]
 
 
 def _print_report(printer: Printer, report: AuditReport) -> None:

@@ -56,7 +56,7 @@ _WRITES = 50
 @click.command()
 @click.option("--runs", type=click.IntRange(1), default=300, show_default=True, help="Runs in all.")
 @click.option("--steps", type=click.IntRange(1), default=10, show_default=True, help="Trivial steps of each.")
-@click.option("--at-a-time", "widths", multiple=True, type=click.IntRange(1), default=(1, 64), show_default=True, help="Runs at once.")
+@click.option("--concurrency", "widths", multiple=True, type=click.IntRange(1), default=(1, 64), show_default=True, help="Runs at once.")
 @json_option
 @store_options
 def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, place: ClusterSettings) -> None:
@@ -66,7 +66,7 @@ def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, plac
     \b
     Examples:
       agentraft bench
-      agentraft bench --store redis://db:6379/0 --at-a-time 256 --json
+      agentraft bench --store redis://db:6379/0 --concurrency 256 --json
     """
     figures = asyncio.run(_measured(place, runs, steps, widths))
     if printer.as_json:
@@ -75,7 +75,7 @@ def bench(runs: int, steps: int, widths: tuple[int, ...], printer: Printer, plac
     printer.line(f"{figures['store']}, {figures['cpus']} CPUs, Python {platform.python_version()}")
     printer.line(f"a bare durable write: {figures['write_ms']:.2f} ms (median of {_WRITES})")
     rows = [
-        (one["at_a_time"], f"{one['steps_per_s']:,.0f}", f"{one['step_ms']:.2f}", f"{one['cpu_us_per_step']:,.0f}")
+        (one["max_concurrency"], f"{one['steps_per_s']:,.0f}", f"{one['step_ms']:.2f}", f"{one['cpu_us_per_step']:,.0f}")
         for one in figures["loads"]
     ]
     printer.table(("runs at a time", "steps/s", "ms per step", "CPU us per step"), rows)
@@ -122,7 +122,7 @@ async def _load(store: RunStore, runs: int, steps: int, width: int) -> dict[str,
         await store.delete_run(f"{stem}-{number}")
     made = runs * steps
     return {
-        "at_a_time": width,
+        "max_concurrency": width,
         "runs": runs,
         "steps": made,
         "steps_per_s": made / wall_s,

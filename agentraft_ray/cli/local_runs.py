@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import NamedTuple, Protocol, Self
 
 from agentraft_ray.api import coordinator_of
+from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster.progress import ProgressLine, Tally
 from agentraft_ray.cluster.settings import ClusterSettings
@@ -20,7 +21,6 @@ from agentraft_ray.cluster.stores import cipher_of, store_of
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.ledger.subscriptions import undecided
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
@@ -150,10 +150,10 @@ class Named(Protocol):
 class Batch:
     """Drives runs until each has ended or waits for a person; those that wait come last. Tasks are run, ids are resumed."""
 
-    def __init__(self, driving: LocalDriver, named: Named, at_a_time: int, line: ProgressLine | None, total: int) -> None:
+    def __init__(self, driving: LocalDriver, named: Named, max_concurrency: int, line: ProgressLine | None, total: int) -> None:
         self._driving = driving
         self._named = named
-        self._room = asyncio.Semaphore(at_a_time)
+        self._room = asyncio.Semaphore(max_concurrency)
         self._line = line
         self._tally = Tally(total)
         self._busy = 0

@@ -16,11 +16,11 @@ import click
 from agentraft_ray.cli.output import Printer
 
 if TYPE_CHECKING:
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster.settings import ClusterSettings
-    from agentraft_ray.ledger import Ledger
     from agentraft_ray.runtime.compiled_pipeline import RunSettings
 
-__all__ = ["Duration", "RunOptions", "budget_option", "by_option", "json_option", "ledger_of", "pair", "run_options", "store_options"]
+__all__ = ["Duration", "RunOptions", "budget_option", "by_option", "client_of", "json_option", "pair", "run_options", "store_options"]
 
 Command = Callable[..., Any]
 
@@ -103,8 +103,15 @@ def run_options(command: Command) -> Command:
     @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2, advised at most 3).")
     @click.option("--failure-threshold", type=click.IntRange(1), help="Rejections in a row that open a step's breaker (default 5).")
     @click.option("--cooldown", "cooldown_seconds", type=float, help="Seconds that a breaker stays open (default 30).")
-    @click.option("--on-open", type=click.Choice(["fail", "park"]), help="What a run does at an open breaker (default park: it waits).")
-    @click.option("--outage", "outage_s", type=click.FloatRange(0), help="Seconds that a run waits by itself for a service (default 900).")
+    @click.option(
+        "--on-breaker-open", type=click.Choice(["fail", "park"]), help="What a run does at an open breaker (default park: it waits)."
+    )
+    @click.option(
+        "--outage-timeout",
+        "outage_timeout_s",
+        type=click.FloatRange(0),
+        help="Seconds that a run waits by itself for a service (default 900).",
+    )
     @budget_option
     @click.option("--require-model", is_flag=True, default=None, help="Refuse to judge HIGH steps by rules alone.")
     @click.option(
@@ -112,7 +119,15 @@ def run_options(command: Command) -> Command:
     )
     @functools.wraps(command)
     def with_settings(*args: Any, **words: Any) -> Any:
-        names = ("max_retries", "failure_threshold", "cooldown_seconds", "on_open", "outage_s", "require_model", "keep_rejected")
+        names = (
+            "max_retries",
+            "failure_threshold",
+            "cooldown_seconds",
+            "on_breaker_open",
+            "outage_timeout_s",
+            "require_model",
+            "keep_rejected",
+        )
         given = {name: value for name in names if (value := words.pop(name)) is not None}
         if words["budget"]:
             given["budget"] = words["budget"]
@@ -131,24 +146,24 @@ def _run_settings(*, budget: Mapping[str, Any] | None = None, max_retries: int =
 
 
 @asynccontextmanager
-async def ledger_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Ledger]:
-    """The ledger of the store that the settings name, open. Who `follows` runs waits for a store as long as they do, others but a moment.
+async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
+    """The client of the store that the settings name, open. Who `follows` runs waits for a store as long as they do, others but a moment.
 
     Raises InvalidConfig, StoreUnavailable, DurabilityUnverified.
     """
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
+    from agentraft_ray.client import Client  # noqa: PLC0415
     from agentraft_ray.cluster.stores import LOOK_S, cipher_of, limits_of, store_of  # noqa: PLC0415
-    from agentraft_ray.ledger import Ledger  # noqa: PLC0415
 
     has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
     store = store_of(place, wait_s=None if follows else LOOK_S) if has_runs else InMemoryCheckpointStore()  # a look makes no directory
-    ledger = Ledger(store, cipher_of(place), limits_of(place))
+    client = Client(store, cipher_of(place), limits_of(place))
     try:
         await store.open()
-        yield ledger
+        yield client
     finally:
-        await ledger.close()
+        await client.close()
         await store.close()
 
 

@@ -42,7 +42,9 @@ __all__ = ["resume", "retry", "run", "work_of"]
 @click.option(
     "--tasks", type=click.Path(exists=True, dir_okay=False, path_type=Path), help='A line {"goal", "inputs", "id"} for every run.'
 )
-@click.option("--at-a-time", type=click.IntRange(1), default=100, show_default=True, help="Runs of --tasks that run at once.")
+@click.option(
+    "--concurrency", "max_concurrency", type=click.IntRange(1), default=100, show_default=True, help="Runs of --tasks that run at once."
+)
 @click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="What judges the outputs (default: as `wrap` finds it).")
 @click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default: where RAY_ADDRESS is set) or in this process.")
 @click.option("--quiet", is_flag=True, help="Show no events while it runs.")
@@ -55,7 +57,7 @@ def run(
     inputs: tuple[str, ...],
     run_id: str | None,
     tasks: Path | None,
-    at_a_time: int,
+    max_concurrency: int,
     verifier: str,
     cluster: bool | None,
     quiet: bool,
@@ -73,7 +75,7 @@ def run(
     \b
     Examples:
       agentraft run memo --goal "Write the Q3 board memo" --input quarter=3
-      agentraft run pipeline:pipeline --tasks tasks.jsonl --at-a-time 200
+      agentraft run pipeline:pipeline --tasks tasks.jsonl --concurrency 200
       agentraft run pipeline:pipeline --goal g --budget tokens=50000
       agentraft run pipeline:pipeline --goal g --cluster --json | jq .output
     """
@@ -86,7 +88,7 @@ def run(
     wanted = _tasks_of(tasks) if tasks is not None else [_task(goal or "", inputs, run_id)]
     hook = None if quiet or printer.as_json or tasks is not None else _tell
     work = work_of(pipeline, verifier, settings, place, hook)
-    work.at_a_time = at_a_time
+    work.max_concurrency = max_concurrency
     line = None if tasks is None or quiet else ProgressLine()
     results, interrupted = _carried_out(work, wanted, line, on_cluster=on_cluster)
     return _report(printer, results, is_single=tasks is None, interrupted=interrupted)
@@ -192,7 +194,7 @@ class _Work:
         self.settings = settings
         self.place = place
         self.hook = hook
-        self.at_a_time = 1
+        self.max_concurrency = 1
         self.again: RetryOptions | None = None
 
 
@@ -236,7 +238,7 @@ async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
             await driving.named(work.pipeline, work.verifier)
         if len(wanted) == 1:
             return [await driving.drive(wanted[0], work.pipeline, work.verifier, work.again)], driving.is_interrupted
-        results = await Batch(driving, work, work.at_a_time, line, len(wanted)).run(wanted)
+        results = await Batch(driving, work, work.max_concurrency, line, len(wanted)).run(wanted)
         return results, driving.is_interrupted
 
 
@@ -259,7 +261,7 @@ def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
                 tasks = [one for one in wanted if isinstance(one, Task)]
                 if len(tasks) == 1:
                     return [coordinator.run_sync(tasks[0])], False
-                results.extend(cluster.map(coordinator, tasks, at_a_time=work.at_a_time, progress=line or False))
+                results.extend(cluster.map(coordinator, tasks, max_concurrency=work.max_concurrency, progress=line or False))
             else:
                 named = cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook) if work.pipeline else None
                 for run_id in map(str, wanted):

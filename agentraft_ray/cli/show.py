@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from agentraft_ray.cli.options import json_option, ledger_of, store_options
+from agentraft_ray.cli.options import client_of, json_option, store_options
 from agentraft_ray.cli.output import Printer, ago, as_json, clean, count
 from agentraft_ray.protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
+    from agentraft_ray.client import Client, EntryView, OutputView, RunSummary, RunView, VerdictView, WaitView
     from agentraft_ray.cluster.settings import ClusterSettings
     from agentraft_ray.events import Event
-    from agentraft_ray.ledger import EntryView, Ledger, OutputView, RunSummary, RunView, VerdictView, WaitView
 
 __all__ = ["event_line", "ls", "show", "tail"]
 
@@ -71,17 +71,17 @@ def ls(
       agentraft ls --status waiting --pipeline memo
       agentraft ls --all --json | jq '.runs[].run_id'
     """
-    from agentraft_ray.ledger import RunFilter, statuses_of  # noqa: PLC0415
+    from agentraft_ray.client import RunFilter, statuses_of  # noqa: PLC0415
 
     wanted = RunFilter(statuses_of(status), pipeline, text)
 
     async def read() -> tuple[list[RunSummary], str | None]:
-        async with ledger_of(place) as ledger:
-            page = await ledger.page(wanted, limit=_PAGE if is_all else limit, after=after)
+        async with client_of(place) as client:
+            page = await client.page(wanted, limit=_PAGE if is_all else limit, after=after)
             runs = list(page.runs)
             while page.next is not None and (is_all or len(runs) < limit):
                 room = _PAGE if is_all else limit - len(runs)
-                page = await ledger.page(wanted, limit=room, after=page.next)
+                page = await client.page(wanted, limit=room, after=page.next)
                 runs += page.runs
             return runs, page.next
 
@@ -115,15 +115,15 @@ def show(run_id: str, log: bool, outputs: bool, printer: Printer, place: Cluster
     """
 
     async def read() -> tuple[RunView, bool, list[EntryView], dict[str, OutputView], list[OutputView]]:
-        async with ledger_of(place) as ledger:
-            view = await ledger.view(run_id, steps_count=_PAGE)
-            is_decided = bool(view.waits and not view.parent and await ledger.store.inbox(run_id))
-            entries = await _entries(ledger, run_id) if log else []
+        async with client_of(place) as client:
+            view = await client.view(run_id, steps_count=_PAGE)
+            is_decided = bool(view.waits and not view.parent and await client.store.inbox(run_id))
+            entries = await _entries(client, run_id) if log else []
             if not outputs:
                 return view, is_decided, entries, {}, []
             judged = {wait.step for wait in view.waits if wait.about == "output"}
             made = [step.name for step in view.steps_shown if step.status == "committed" or step.name in judged]
-            return view, is_decided, entries, {name: await ledger.output(run_id, name) for name in made}, await ledger.rejected(run_id)
+            return view, is_decided, entries, {name: await client.output(run_id, name) for name in made}, await client.rejected(run_id)
 
     view, is_decided, entries, made, rejected = asyncio.run(read())
     if printer.as_json:
@@ -156,9 +156,9 @@ def tail(run_id: str | None, follow: bool, after: str | None, printer: Printer, 
     """
 
     async def read() -> None:
-        async with ledger_of(place, follows=follow) as ledger:
-            wanted = run_id or await _newest(ledger, place)
-            events = ledger.follow(wanted, after) if follow else ledger.events(wanted, after)
+        async with client_of(place, follows=follow) as client:
+            wanted = run_id or await _newest(client, place)
+            events = client.follow(wanted, after) if follow else client.events(wanted, after)
             async for event in events:
                 if printer.as_json:
                     click.echo(as_json(event.to_dict()))
@@ -204,18 +204,18 @@ def _where(place: ClusterSettings) -> str:
     return str(data_directory(place.directory)) if place.store == "embedded" else redact(place.store)
 
 
-async def _newest(ledger: Ledger, place: ClusterSettings) -> str:
-    page = await ledger.page(limit=_PAGE)
+async def _newest(client: Client, place: ClusterSettings) -> str:
+    page = await client.page(limit=_PAGE)
     if not page.runs:
         raise click.UsageError(f"no runs in {_where(place)} yet; `agentraft run` makes one")
     return max(page.runs, key=lambda run: run.started_at).run_id
 
 
-async def _entries(ledger: Ledger, run_id: str) -> list[EntryView]:
+async def _entries(client: Client, run_id: str) -> list[EntryView]:
     found: list[EntryView] = []
     start: int | None = 0
     while start is not None:
-        page = await ledger.timeline(run_id, start=start, count=1_000)
+        page = await client.timeline(run_id, start=start, count=1_000)
         found += page.entries
         start = page.next
     return found

@@ -24,7 +24,7 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = ["Encrypt", "RunMachine"]
 
-_APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no further event in; the default of `Limits.batch_bytes_max`
+_APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no further event in; the default of `Limits.max_batch_bytes`
 
 
 class RunMachine(Run):
@@ -54,7 +54,7 @@ class RunMachine(Run):
         state = self.state
         if state.finished is not None:
             return
-        if state.claims > self.policies.claims_max:
+        if state.claims > self.policies.max_claims:
             self.persist(RunParked.on([Wait("poisoned", f"claimed {state.claims} times without progress")], now))
         else:
             self._is_started = True

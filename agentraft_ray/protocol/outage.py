@@ -66,7 +66,7 @@ def spread_retry(run: Run, attempt: Attempt, history: StepHistory, outage: Outag
 
 def wait_until(run: Run, attempt: Attempt, due: float, *, is_known: bool = False) -> None:
     """Wait until `due`, or for a person who resumes the run where that is longer than an outage may take."""
-    outage, limit_s = attempt.outage, run.policies.outage_s
+    outage, limit_s = attempt.outage, run.policies.outage_timeout_s
     assert outage is not None
     has_answered = is_known or outage.has_answered or run.state.has_answered
     if not has_answered or outage.kind is FaultKind.QUOTA:
@@ -107,7 +107,7 @@ def judge_again_at(run: Run, attempt: Attempt, fault: VerifierFault | None) -> f
         return None
     attempt.away_since = attempt.away_since or run.now
     due = run.now + pause_s(run, attempt)
-    limit_s = run.policies.outage_s if fault.has_answered else min(run.policies.outage_s, _UNKNOWN_S_MAX)
+    limit_s = run.policies.outage_timeout_s if fault.has_answered else min(run.policies.outage_timeout_s, _UNKNOWN_S_MAX)
     return due if due <= attempt.away_since + limit_s else None
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.identity import digest, digest_of_parts
-from agentraft_ray.limits import OnOpen, Undecided
+from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
 __all__ = ["BudgetSpec", "Plan", "PlanSpec", "Policies", "StepSpec", "essence_of", "fingerprint_of", "plan_of"]
@@ -60,7 +60,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     needs_approval: bool | Literal["by_output"] = False
     approve_before: bool = False
     ahead_by: int = 0
-    samples_max: int = 0
+    max_samples: int = 0
     version: str = ""
     output_schema: str = ""
     ahead: bool = False  # its worker may continue with it after the step before, on an output that is not committed yet
@@ -76,8 +76,8 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     the steps of the block have of their own, "" for none; () where no step has one.
 
     `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its digest alone. `host_times_steps` = the host
-    ends a step at its time-out, counted from its real start. `speculate_max` = how many steps may run speculatively. `undecided` = what
-    becomes of an output that verifiers cannot settle: "ask" a person, or "fail" the run. `outage_s` = how long it waits by itself for an
+    ends a step at its time-out, counted from its real start. `max_speculate` = how many steps may run speculatively. `on_undecided` = what
+    becomes of an output that verifiers cannot settle: "ask" a person, or "fail" the run. `outage_timeout_s` = how long it waits for an
     unavailable service.
     """
 
@@ -86,24 +86,24 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     max_delay_s: float = 8.0
     rollback_on_failure: bool = True
     max_rollback_depth: int = 0
-    rollbacks_max: int = 8
-    back_when_exhausted: bool = False
-    on_open: OnOpen = "park"
+    max_rollbacks: int = 8
+    rollback_on_exhaustion: bool = False
+    on_breaker_open: OnBreakerOpen = "park"
     breaker: bool = False
     budget: BudgetSpec | None = None
-    worker_losses_max: int = 3
-    claims_max: int = 3
-    verifier_faults_max: int = 3
+    max_worker_losses: int = 3
+    max_claims: int = 3
+    max_verifier_faults: int = 3
     verifier_retry_delay_s: float = 0.5
     verifier_timeout_s: float = 120.0
-    inline_bytes_max: int = 65_536
+    max_inline_bytes: int = 65_536
     host_times_steps: bool = False
     verifier_hold_s: float = 5.0
-    speculate_max: int = 0
+    max_speculate: int = 0
     keep_rejected: bool = False
     step_verifiers: tuple[str, ...] = ()
-    undecided: Undecided = "ask"
-    outage_s: float = 900.0
+    on_undecided: OnUndecided = "ask"
+    outage_timeout_s: float = 900.0
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):

@@ -69,7 +69,7 @@ class Run:
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
-        is_plain = self.policies.breaker and self.policies.budget is None and not self.policies.speculate_max
+        is_plain = self.policies.breaker and self.policies.budget is None and not self.policies.max_speculate
         self.permit_now = permit_now if is_plain else None  # see `transitions._begin_first`
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
@@ -117,7 +117,7 @@ class Run:
         if payload.data is None:
             self._needs += (payload.digest,)
             return payload
-        if payload.size <= self.policies.inline_bytes_max:
+        if payload.size <= self.policies.max_inline_bytes:
             return payload
         self.keep(payload)
         return Payload(payload.digest, payload.size, None)

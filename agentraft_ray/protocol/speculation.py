@@ -30,7 +30,7 @@ def extend(run: Run, attempt: Attempt) -> bool:
 def _next(run: Run, attempt: Attempt) -> int | None:
     """The next step that may speculate after this attempt, if any."""
     # An attempt that has lost a worker runs alone.
-    if attempt.losses or attempt.away_since or len(attempt.speculation) >= run.policies.speculate_max:
+    if attempt.losses or attempt.away_since or len(attempt.speculation) >= run.policies.max_speculate:
         return None
     step = run.plan.follower(attempt.speculation[-1].step if attempt.speculation else attempt.step)
     if step is None or step in run.state.histories:  # a step that has failed gets the reason as a hint, which takes a separate attempt

@@ -341,7 +341,7 @@ class RunState:
 
     def to_begin_anew(self) -> tuple[int, ...]:
         """The steps that have to start again when a failed run is tried again."""
-        has_people = self.plan.policies.undecided == "ask"
+        has_people = self.plan.policies.on_undecided == "ask"
         undecided = {step for step, one in self.proposed.items() if one.certificate is not None and not one.certificate.passed}
         return tuple(step for step in sorted(self.ready) if self.exhausted(step) or (step in undecided and not has_people))
 
@@ -507,10 +507,10 @@ class RunState:
         policies = self.plan.policies
         if not policies.rollback_on_failure or not policies.max_rollback_depth:
             return None
-        if self.rollbacks + len(self.accusations) >= policies.rollbacks_max:
+        if self.rollbacks + len(self.accusations) >= policies.max_rollbacks:
             return None
         suspects = [blame] if 0 <= blame < self.plan.size else []
-        if not suspects and policies.back_when_exhausted and (insists or self.exhausted(accuser)):
+        if not suspects and policies.rollback_on_exhaustion and (insists or self.exhausted(accuser)):
             suspects = sorted(self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True)
         lineage = self.history(accuser).lineage
         for suspect in suspects:
@@ -607,7 +607,7 @@ class RunState:
         if certificate.kind != "reject" or certificate.step != suspect:
             self._refuse("the suspect was not judged bad")
         self._check_binding(certificate, self.output_digest(suspect))
-        if self.rollbacks >= self.plan.policies.rollbacks_max:
+        if self.rollbacks >= self.plan.policies.max_rollbacks:
             self._refuse("the run has used up its rollbacks")
         self._book(record.cost)
         self.rollbacks += 1
@@ -796,7 +796,7 @@ class RunState:
 
     def _may_speculate(self, step: int) -> bool:
         """Whether the step may speculate after a ready one."""
-        for _ in range(self.plan.policies.speculate_max):
+        for _ in range(self.plan.policies.max_speculate):
             parents = self.plan.parents(step)
             if len(parents) != 1 or self.plan.follower(parents[0]) != step:
                 return False

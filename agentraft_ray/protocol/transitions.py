@@ -131,7 +131,7 @@ def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
 def ask_permit(run: Run, attempt: Attempt) -> None:
     """Ask the breaker of the step, if there is one; then dispatch."""
     if not run.policies.breaker:
-        if run.policies.speculate_max:
+        if run.policies.max_speculate:
             speculation.extend(run, attempt)
         _dispatch(run, attempt)
         return
@@ -146,7 +146,7 @@ def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
         attempt.speculation[-1].permit = event.permit
     else:
         attempt.permit, attempt.is_probe = event.permit, event.is_probe
-    if not run.policies.speculate_max or not speculation.extend(run, attempt):
+    if not run.policies.max_speculate or not speculation.extend(run, attempt):
         _dispatch(run, attempt)
 
 
@@ -156,7 +156,7 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
         attempt.speculation.pop()
         _dispatch(run, attempt)
         return
-    if run.policies.on_open == "fail":
+    if run.policies.on_breaker_open == "fail":
         name = run.plan.name(attempt.step)
         message = f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
         retry_after_s = max(0.0, event.retry_at - run.now)
@@ -287,9 +287,9 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     attempt.children_due = event.children_due
     if attempt.is_woken or not (questions or attempt.children):  # the wait has ended meanwhile
         _resume_step(run, attempt)
-    elif run.policies.undecided == "fail" and (questions or is_for_people(attempt.children)):
+    elif run.policies.on_undecided == "fail" and (questions or is_for_people(attempt.children)):
         first = next(iter(questions.values())).text if questions else event.children[0].detail
-        why = f"step {name!r} asks {first!r:.2000}; no one is asked, because of undecided='fail'"
+        why = f"step {name!r} asks {first!r:.2000}; no one is asked, because of on_undecided='fail'"
         run.fail(attempt.step, "OutputUndecided", why, verifier="")
     else:
         calls.await_answers(run, attempt)
@@ -370,7 +370,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if attempt.outage is not None:
         outage.wait(run, attempt)
         return
-    wanted = min(spec.ahead_by - lead, spec.samples_max + attempt.unmade - attempt.samples)
+    wanted = min(spec.ahead_by - lead, spec.max_samples + attempt.unmade - attempt.samples)
     if wanted > 0:
         _draw(run, attempt, wanted)
         return
@@ -423,12 +423,12 @@ def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
     run.running_effects = {name: one for name, one in run.running_effects.items() if one.call != event.call.number}
     losses = attempt.losses[sample] = attempt.losses.get(sample, 0) + 1
-    if losses > run.policies.worker_losses_max:
+    if losses > run.policies.max_worker_losses:
         message = f"{losses} workers were lost while they ran it"
         fail_attempt(run, attempt, FailureCause.WORKER_LOST, message, False)
         return
     if attempt.speculation:  # any of these steps may have broken the worker
-        attempt.losses = dict.fromkeys(range(attempt.spec.samples_max or 1), losses)
+        attempt.losses = dict.fromkeys(range(attempt.spec.max_samples or 1), losses)
         run.discard_speculation(attempt)
         if attempt.spec.ahead_by:
             _begin_vote(run, attempt)
@@ -663,7 +663,7 @@ def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
 def _is_free(run: Run, attempt: Attempt) -> bool:
     """Whether its rejection costs no retry: it has tried for all whether an open breaker may close. But there is a limit."""
     free_since = run.state.history(attempt.step).free_since or run.now
-    return attempt.is_probe and run.now - free_since <= run.policies.outage_s
+    return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
 
 def _blamed(run: Run, result: VerificationResult) -> int:
@@ -738,7 +738,7 @@ def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault
     else:
         delay_s = named_s + run.jitter(attempt) * min(_SPREAD_SHARE * named_s, _SPREAD_S_MAX)
         is_worth_it = named_s <= run.policies.verifier_hold_s
-    if is_worth_it and attempt.faults < run.policies.verifier_faults_max:
+    if is_worth_it and attempt.faults < run.policies.max_verifier_faults:
         attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
         return
     run.release(attempt, "released")
@@ -786,11 +786,11 @@ def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     run.discard_speculation(attempt)
     attempt.certificate = certificate
     run.persist(_proposal(run, attempt, certificate))
-    if certificate.passed or run.policies.undecided == "ask":
+    if certificate.passed or run.policies.on_undecided == "ask":
         _await_approval(run, attempt)
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
-        why = f"{_doubt(certificate)}; no one was asked, because of undecided='fail'. Approve the output, or retry the run"
+        why = f"{_doubt(certificate)}; no one was asked, because of on_undecided='fail'. Approve the output, or retry the run"
         run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
 
 

@@ -78,7 +78,7 @@ async def _send(
     client: Any, connections: ProviderConnections, config: ProviderConfig, system: str, user: str, timeout_s: float
 ) -> Completion | VerifierFault:
     answer: Completion | VerifierFault
-    for _ in range(config.limits.adaptations_max + 1):
+    for _ in range(config.limits.max_adaptations + 1):
         traits = _traits(connections, config)
         answer = await client.send(config, traits, system, user, timeout_s)
         if not isinstance(answer, VerifierFault) or answer.kind is not FaultKind.BAD_REQUEST:

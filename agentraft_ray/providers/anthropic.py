@@ -56,7 +56,7 @@ class AnthropicClient(SdkClient):
                 model=config.model,
                 messages=[{"role": "user", "content": user}],
                 system=system,
-                max_tokens=config.tokens_max(traits),
+                max_tokens=config.output_token_limit(traits),
                 timeout=self._timeout(timeout_s, config.limits),
                 **_options(config, traits),
             )

@@ -59,7 +59,7 @@ class ProviderConfig:
         """What requests must have in common to share a client."""
         return self.provider, self.api_key, self.region, self.base_url, self.limits
 
-    def tokens_max(self, traits: ModelTraits) -> int:
+    def output_token_limit(self, traits: ModelTraits) -> int:
         """The limit to ask for: one that thinks has room for that too."""
         return self.max_tokens + (self.limits.thinking_tokens if traits.thinking is Thinking.LEAST else 0)
 

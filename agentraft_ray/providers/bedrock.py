@@ -33,13 +33,13 @@ _Work = tuple[Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Any]
 
 
 class BoundedThreads:
-    """At most `threads_max` threads for one event loop; each ends after `idle_s` without work.
+    """At most `max_threads` threads for one event loop; each ends after `idle_s` without work.
 
     A blocking call cannot be stopped: a cancelled caller stops waiting, but the thread keeps its slot until the call returns.
     """
 
-    def __init__(self, threads_max: int, idle_s: float, name: str) -> None:
-        self._room = asyncio.Semaphore(threads_max)
+    def __init__(self, max_threads: int, idle_s: float, name: str) -> None:
+        self._room = asyncio.Semaphore(max_threads)
         self._idle_s = idle_s
         self._name = name
         self._work: queue.SimpleQueue[_Work | None] = queue.SimpleQueue()
@@ -138,7 +138,7 @@ _KINDS = {
 async def open_client(config: ProviderConfig) -> BedrockClient:
     """A client of the region, or the endpoint, that `config` names."""
     limits = config.limits
-    threads = BoundedThreads(limits.concurrency_max, limits.thread_idle_s, "agentraft-bedrock")
+    threads = BoundedThreads(limits.max_concurrency, limits.thread_idle_s, "agentraft-bedrock")
     return BedrockClient(await threads.call(_make, config), threads)
 
 
@@ -160,7 +160,7 @@ def _make(config: ProviderConfig) -> Any:
             retries={"total_max_attempts": 1, "mode": "standard"},
             read_timeout=limits.call_timeout_s,
             connect_timeout=limits.connect_timeout_s,
-            max_pool_connections=limits.concurrency_max,
+            max_pool_connections=limits.max_concurrency,
             signature_version=None if config.api_key is None else "bearer",
         ),
     )
@@ -223,14 +223,14 @@ class BedrockClient:
         return self._sdk.converse(**request)
 
     async def close(self) -> None:
-        """See `Client`. Calls in flight end by themselves."""
+        """See `ProviderClient`. Calls in flight end by themselves."""
         self._threads.close()
         self._sdk.close()
 
 
 def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
     # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the model's maximum.
-    inference: dict[str, Any] = {"maxTokens": config.tokens_max(traits)}
+    inference: dict[str, Any] = {"maxTokens": config.output_token_limit(traits)}
     if traits.temperature and config.temperature is not None:
         inference["temperature"] = config.temperature
     request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}

@@ -16,10 +16,10 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers.models import ModelTraits
 from agentraft_ray.providers.rate_limiter import EndpointGuard, LocalGuard, RateLimiter
 
-__all__ = ["Client", "ProviderConnections", "Visit", "connections_here", "current_visit", "guard_process", "visiting"]
+__all__ = ["ProviderClient", "ProviderConnections", "Visit", "connections_here", "current_visit", "guard_process", "visiting"]
 
 
-class Client(Protocol):
+class ProviderClient(Protocol):
     """One provider's client, with its connections."""
 
     async def close(self) -> None:
@@ -36,7 +36,7 @@ class ProviderConnections:
         self.traits: dict[str, ModelTraits] = {}  # by rate limiter, without the settings that its server does not know
         self._guard = guard
         self._own = LocalGuard()
-        self._clients: dict[Hashable, asyncio.Future[Client]] = {}
+        self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}
         self._keeper: AsyncGenerator[None, None] | None = None
 
     @property
@@ -51,7 +51,7 @@ class ProviderConnections:
             found = self.rate_limiters[name] = RateLimiter(name, limits)
         return found
 
-    async def client(self, key: Hashable, make: Maker) -> Client:
+    async def client(self, key: Hashable, make: Maker) -> ProviderClient:
         """The client under `key`, made by `make` the first time. What that raises passes through, and is tried again the next time."""
         if self._keeper is None:
             self._keeper = self._closing_with_the_loop()
@@ -71,7 +71,7 @@ class ProviderConnections:
             else:
                 made.cancel()
 
-    def _forget_failed(self, key: Hashable, made: asyncio.Future[Client]) -> None:
+    def _forget_failed(self, key: Hashable, made: asyncio.Future[ProviderClient]) -> None:
         if (made.cancelled() or made.exception() is not None) and self._clients.get(key) is made:
             del self._clients[key]
 
@@ -87,7 +87,7 @@ class ProviderConnections:
 class Maker(Protocol):
     """Makes a client."""
 
-    async def __call__(self) -> Client: ...
+    async def __call__(self) -> ProviderClient: ...
 
 
 def _nothing() -> None:

@@ -70,18 +70,18 @@ class GeminiClient:
         return read(_completion, response, config.endpoint)
 
     async def close(self) -> None:
-        """See `Client`."""
+        """See `ProviderClient`."""
         await self._sdk.aio.aclose()
         self._sdk.close()
 
     def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
         """The SDK's settings for one traits; it takes longer to check them than to send a request."""
-        key = (traits, system, config.temperature, config.tokens_max(traits))
+        key = (traits, system, config.temperature, config.output_token_limit(traits))
         found = self._configs.get(key)
         if found is None:
             found = self._configs[key] = self._types.GenerateContentConfig(
                 system_instruction=system,
-                max_output_tokens=config.tokens_max(traits),
+                max_output_tokens=config.output_token_limit(traits),
                 temperature=config.temperature if traits.temperature else None,
                 response_mime_type=None if traits.mechanism is Mechanism.PROMPT else "application/json",
                 response_json_schema=VERDICT_SCHEMA if traits.mechanism is Mechanism.SCHEMA else None,

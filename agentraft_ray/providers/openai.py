@@ -49,7 +49,7 @@ class OpenAIClient(SdkClient):
         """One request."""
         import openai  # noqa: PLC0415
 
-        options: dict[str, Any] = {"max_completion_tokens" if traits.new_limit else "max_tokens": config.tokens_max(traits)}
+        options: dict[str, Any] = {"max_completion_tokens" if traits.new_limit else "max_tokens": config.output_token_limit(traits)}
         if traits.mechanism in _FORMATS:
             options["response_format"] = _FORMATS[traits.mechanism]
         if traits.thinking in _EFFORTS:

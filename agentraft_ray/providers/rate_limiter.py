@@ -61,7 +61,7 @@ class RateLimiter:
     def __init__(self, name: str, limits: ProviderLimits) -> None:
         self.name = name
         self.limits = limits
-        self.window = limits.concurrency_max
+        self.window = limits.max_concurrency
         self.in_flight = 0
         self._waiting: deque[asyncio.Future[VerifierFault | None]] = deque()
         self._limited_in_a_row = 0
@@ -103,7 +103,7 @@ class RateLimiter:
         if self.in_flight < self.window and not self._waiting:
             self.in_flight += 1
             return None
-        if len(self._waiting) >= self.limits.waiting_max:
+        if len(self._waiting) >= self.limits.max_waiting:
             return self._busy(f"{len(self._waiting)} requests wait already")
         turn: asyncio.Future[VerifierFault | None] = asyncio.get_running_loop().create_future()
         self._waiting.append(turn)
@@ -178,7 +178,7 @@ class RateLimiter:
     def _learn(self, guard: EndpointGuard, answer: T | VerifierFault) -> tuple[T | VerifierFault, Outcome]:
         """The answer, with the time to ask again if it pauses the provider, and its outcome for the breaker."""
         if not isinstance(answer, VerifierFault):
-            self.window = min(self.limits.concurrency_max, 2 * self.window)
+            self.window = min(self.limits.max_concurrency, 2 * self.window)
             self._limited_in_a_row = 0
             return answer, "success"
         pause_s = self._pause_s(answer)
@@ -198,11 +198,11 @@ class RateLimiter:
         if fault.kind not in _SHUTS:
             return None
         if fault.retry_after_s is not None:
-            return min(self.limits.retry_after_s_max, fault.retry_after_s)
+            return min(self.limits.max_retry_after_s, fault.retry_after_s)
         if fault.kind is FaultKind.OVERLOADED:  # one of many; the breaker counts them
             return None
         if fault.kind is FaultKind.QUOTA:
             return self.limits.quota_pause_s
         self._limited_in_a_row += 1
         doubled_s = self.limits.rate_limit_pause_s * 2.0 ** min(self._limited_in_a_row - 1, 30)
-        return min(self.limits.rate_limit_pause_s_max, doubled_s)
+        return min(self.limits.max_rate_limit_pause_s, doubled_s)

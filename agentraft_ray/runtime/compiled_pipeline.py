@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.identity import digest_of_parts
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnOpen, Price, RetryPolicy, Undecided
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price, RetryPolicy
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
@@ -55,17 +55,17 @@ class RunSettings:
     failure_threshold: int = 5
     cooldown_seconds: float = 30.0
     rollback_on_failure: bool = True
-    on_open: OnOpen = "park"
+    on_breaker_open: OnBreakerOpen = "park"
     budget: Budget | None = None
     require_model: bool = False
     require_calibration: FreshCalibration | None = None
     max_rollback_depth: int = ROLLBACK_DEPTH
-    back_when_exhausted: bool = False
+    rollback_on_exhaustion: bool = False
     limits: Limits = field(default_factory=Limits)
-    speculate_max: int = 0
+    max_speculate: int = 0
     keep_rejected: bool = False
-    undecided: Undecided | None = None  # as the pipeline says
-    outage_s: float = 900.0
+    on_undecided: OnUndecided | None = None  # as the pipeline says
+    outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
 
 
@@ -184,15 +184,15 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     retry, budget, limits = settings.retry, settings.budget, settings.limits
     if settings.max_rollback_depth < 0:
         raise InvalidConfig(f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches deep rollback off")
-    if not 0 <= settings.speculate_max <= limits.speculate_max:
-        raise InvalidConfig(f"speculate_max={settings.speculate_max} must be from 0 (off) to {limits.speculate_max} (Limits.speculate_max)")
-    if settings.on_open not in {"park", "fail"}:
-        raise InvalidConfig(f"on_open={settings.on_open!r} is unknown; use 'park' or 'fail'")
-    if not 0 <= settings.outage_s < float("inf"):
-        raise InvalidConfig(f"outage_s={settings.outage_s!r} must be a number of seconds from 0 up")
-    undecided = settings.undecided or pipeline.undecided
-    if undecided not in {"ask", "fail"}:
-        raise InvalidConfig(f"undecided={undecided!r} is unknown; use 'ask' or 'fail'")
+    if not 0 <= settings.max_speculate <= limits.max_speculate:
+        raise InvalidConfig(f"max_speculate={settings.max_speculate} must be from 0 (off) to {limits.max_speculate} (Limits.max_speculate)")
+    if settings.on_breaker_open not in {"park", "fail"}:
+        raise InvalidConfig(f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'")
+    if not 0 <= settings.outage_timeout_s < float("inf"):
+        raise InvalidConfig(f"outage_timeout_s={settings.outage_timeout_s!r} must be a number of seconds from 0 up")
+    on_undecided = settings.on_undecided or pipeline.on_undecided
+    if on_undecided not in {"ask", "fail"}:
+        raise InvalidConfig(f"on_undecided={on_undecided!r} is unknown; use 'ask' or 'fail'")
     steps = []
     for position, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True)):
         parents = pipeline.parents(position) if pipeline.repeats == 1 else ((position - 1,) if position else ())
@@ -208,10 +208,10 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
                 step.approve_before,
                 step.samples.k if step.samples else 0,
-                step.samples.samples_max if step.samples else 0,
+                step.samples.max_samples if step.samples else 0,
                 step.version,
                 output.schema,
-                settings.speculate_max > 0 and _may_speculate(pipeline, position, parents),
+                settings.max_speculate > 0 and _may_speculate(pipeline, position, parents),
             )
         )
     has_own = any(step.verifier is not None for step in pipeline.block)
@@ -221,24 +221,24 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         retry.max_delay,
         settings.rollback_on_failure,
         settings.max_rollback_depth,
-        limits.rollbacks_max,
-        settings.back_when_exhausted,
-        settings.on_open,
+        limits.max_rollbacks,
+        settings.rollback_on_exhaustion,
+        settings.on_breaker_open,
         True,
         None if budget is None else budget_spec(budget),
-        limits.worker_losses_max,
-        limits.claims_max,
-        limits.verifier_faults_max,
+        limits.max_worker_losses,
+        limits.max_claims,
+        limits.max_verifier_faults,
         limits.verifier_retry_delay_s,
         limits.verifier_timeout_s,
-        limits.inline_bytes_max,
+        limits.max_inline_bytes,
         host_times_steps=True,
         verifier_hold_s=limits.verifier_hold_s,
-        speculate_max=settings.speculate_max,
+        max_speculate=settings.max_speculate,
         keep_rejected=settings.keep_rejected,
         step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
-        undecided=undecided,
-        outage_s=settings.outage_s,
+        on_undecided=on_undecided,
+        outage_timeout_s=settings.outage_timeout_s,
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

@@ -155,7 +155,7 @@ class LocalRuns:
     async def logged_result(self, run_id: str, started: float, sink: EventSink | None = None) -> RunResult:
         """The state of a run in its log; `sink` gets the events that it has not had yet. Raises RunNotFound, RunExpired."""
         environment = self.environment
-        commits = Commits(environment.limits.result_steps_max)
+        commits = Commits(environment.limits.max_result_steps)
         announced: list[Announce] = []
         after = None if sink is None else sink.position
 
@@ -168,8 +168,8 @@ class LocalRuns:
         if sink is not None:
             for announce in announced:
                 sink.put(event_of(run_id, state.plan, announce))
-        types, bytes_max = types_in_log(state, environment.output_types), environment.limits.cached_outputs_bytes_max
-        outputs = RunOutputs(state, types, environment.store, environment.cipher, bytes_max)
+        types, max_bytes = types_in_log(state, environment.output_types), environment.limits.max_cached_outputs_bytes
+        outputs = RunOutputs(state, types, environment.store, environment.cipher, max_bytes)
         return await result_of(state, outputs, commits, started)
 
     async def close(self) -> None:
@@ -292,7 +292,7 @@ class LocalRuns:
         rewound: str,
         trace: RunTrace | None,
     ) -> RunResult:
-        commits = Commits(self.environment.limits.result_steps_max)
+        commits = Commits(self.environment.limits.max_result_steps)
         commits.expect(self.environment.plan.size)
         if admitted is not None:
             state, commands = admitted, list[Command]()
@@ -725,7 +725,7 @@ class Coordinator:
                     if self._recorder is not None:
                         await self._recorder.record(environment.store)
                     if self._known is None:
-                        self._known = AcknowledgedLogs(environment.limits.remembered_runs_max)
+                        self._known = AcknowledgedLogs(environment.limits.max_remembered_runs)
                     here.runs = LocalRuns(environment, self._known)
         return here.runs
 

@@ -420,13 +420,13 @@ class LocalEngine:
     def __init__(self, environment: Environment) -> None:
         self._environment = environment
         limits = environment.limits
-        runner = StepRunner(environment.threads, limits.payload_bytes_max)
+        runner = StepRunner(environment.threads, limits.max_payload_bytes)
         self._executor = LocalExecutor(
             runner, environment.owner, environment.logs, self._answered, self._broken, self._record, environment.children
         )
         self.scheduler: Scheduler[LocalRun] = Scheduler(_now, environment.cipher, self._executor)
         mirrored = None if environment.mirror is None else self._mirrored
-        self._appends = AppendQueue(self.scheduler, environment.logs, limits.batch_runs_max, self._spawn, mirrored)
+        self._appends = AppendQueue(self.scheduler, environment.logs, limits.max_batch_runs, self._spawn, mirrored)
         self.scheduler.on_append = self._appends.want
         self.scheduler.on_timer = self._set_timer
         self.scheduler.on_event = _tell

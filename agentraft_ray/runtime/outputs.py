@@ -353,15 +353,15 @@ class CommittedOutputs(Protocol):
 
 
 class RunOutputs:
-    """The committed outputs of one run by step. The newest ones, up to `bytes_max`, are kept as bytes; older ones are read back."""
+    """The committed outputs of one run by step. The newest ones, up to `max_bytes`, are kept as bytes; older ones are read back."""
 
-    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, bytes_max: int) -> None:
+    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, max_bytes: int) -> None:
         """`types` = what each step of the pipeline's block declares that it returns (`OutputType`)."""
         self.state = state
         self._types = types
         self._store = store
         self._cipher = cipher
-        self._bytes_max = bytes_max
+        self._max_bytes = max_bytes
         self._bytes = 0
         self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # step -> (log position, encoded output)
 
@@ -376,7 +376,7 @@ class RunOutputs:
             self._bytes -= len(self._cache.pop(step)[1]) + _ENTRY_BYTES
         self._bytes += len(data) + _ENTRY_BYTES
         self._cache[step] = (position, data)
-        while self._bytes > self._bytes_max and len(self._cache) > 1:
+        while self._bytes > self._max_bytes and len(self._cache) > 1:
             _, (_, dropped) = self._cache.popitem(last=False)
             self._bytes -= len(dropped) + _ENTRY_BYTES
 

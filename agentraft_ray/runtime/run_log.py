@@ -89,12 +89,12 @@ def task_record(task: Task, limits: Limits) -> TaskRecord:
     except OutputNotEncodable as error:
         field = error.field.replace("output", "inputs", 1)
         raise OutputNotEncodable(f"task {task.id!r}: {str(error).replace(error.field, field, 1)}", field=field) from None
-    if len(inputs) > limits.payload_bytes_max:
+    if len(inputs) > limits.max_payload_bytes:
         raise PayloadTooLarge(
-            f"task {task.id!r}: its inputs are {len(inputs):,} bytes, over {limits.payload_bytes_max:,}; pass a reference to them",
+            f"task {task.id!r}: its inputs are {len(inputs):,} bytes, over {limits.max_payload_bytes:,}; pass a reference to them",
             step="",
             size_bytes=len(inputs),
-            limit_bytes=limits.payload_bytes_max,
+            limit_bytes=limits.max_payload_bytes,
         )
     return TaskRecord(goal, inputs, task_id, task.parent)
 
@@ -407,10 +407,10 @@ class Acknowledged(msgspec.Struct, frozen=True, gc=False):
 
 
 class AcknowledgedLogs:
-    """The newest `runs_max` unfinished runs; what is forgotten is taken as the store shows it."""
+    """The newest `max_runs` unfinished runs; what is forgotten is taken as the store shows it."""
 
-    def __init__(self, runs_max: int) -> None:
-        self._runs_max = runs_max
+    def __init__(self, max_runs: int) -> None:
+        self._max_runs = max_runs
         self._logs: dict[str, Acknowledged] = {}
 
     def get(self, run_id: str) -> Acknowledged | None:
@@ -424,7 +424,7 @@ class AcknowledgedLogs:
     def remember(self, run_id: str, log: Acknowledged) -> None:
         self._logs.pop(run_id, None)  # so that the newest comes last
         self._logs[run_id] = log
-        if len(self._logs) > self._runs_max:
+        if len(self._logs) > self._max_runs:
             del self._logs[next(iter(self._logs))]
 
     def forget(self, run_id: str) -> None:
@@ -437,7 +437,7 @@ _NAME_CHARS_MAX = 100
 _OPTIONS = {
     "parents": "after",
     "ahead_by": "samples",
-    "samples_max": "samples",
+    "max_samples": "samples",
     "output_schema": "the type of its output",
     "ahead": "pure",
     "name": "",

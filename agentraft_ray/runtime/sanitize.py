@@ -16,11 +16,11 @@ _RESOURCES = ("tokens", "usd")
 _SOURCE_CHARS_MAX = 200
 
 
-def plain_text(text: str, chars_max: int | None = None) -> str:
+def plain_text(text: str, max_chars: int | None = None) -> str:
     """`text` as every log can hold it: lone surrogates become question marks, and subclasses of str lose their class."""
     if type(text) is not str or not text.isascii():
         text = str.encode(text, "utf-8", "replace").decode()
-    return text if chars_max is None else text[:chars_max]
+    return text if max_chars is None else text[:max_chars]
 
 
 def described(error: BaseException) -> str:
@@ -77,11 +77,11 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str, limits: Limits
         result.passed,
         error_type,
         float(confidence),
-        None if result.hint is None else plain_text(result.hint, limits.hint_chars_max),
-        plain_text(result.reasoning, limits.hint_chars_max),
+        None if result.hint is None else plain_text(result.hint, limits.max_hint_chars),
+        plain_text(result.reasoning, limits.max_hint_chars),
         plain_text(result.verifier) or verifier,
         kind,
-        tuple([plain_text(item, limits.evidence_chars_max) for item in evidence[: limits.evidence_max]]),
+        tuple([plain_text(item, limits.max_evidence_chars) for item in evidence[: limits.max_evidence]]),
         None if result.blame is None else plain_text(result.blame),
         cost,
         plain_text(result.prompt),

@@ -110,7 +110,7 @@ class ActiveRun:
         encrypt = cipher.encrypt if cipher.encrypts else None
         self.machine = RunMachine(state, encrypt=encrypt, listening=listening, permit_now=hosted.breakers.permit_now)
         compiled = hosted.compiled
-        self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.cached_outputs_bytes_max)
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.max_cached_outputs_bytes)
         self.commits: Commits | None = None  # for hosts that make its result
         self.needs_verifier: bytes | None = None  # an output about which rules had no instant verdict
         self.ready: Ready | None = None
@@ -427,9 +427,9 @@ class Scheduler(Generic[R]):
             self.appends.append(run)
             self.on_append()
 
-    def take_appends(self, runs_max: int) -> list[tuple[R, AppendEntry]]:
-        """The appends that wait, at most `runs_max` of them, as they go to the store."""
-        taken, self.appends = self.appends[:runs_max], self.appends[runs_max:]
+    def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
+        """The appends that wait, at most `max_runs` of them, as they go to the store."""
+        taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
         cipher = self.cipher
         return [(run, append_entry(run.run_id, run.ready, cipher)) for run in taken if run.ready is not None]
 
@@ -654,7 +654,7 @@ _ROUNDS_TO_SEND = 2  # of the event loop, from the start of a batch to its socke
 
 
 class AppendQueue:
-    """Empties the `appends` of a scheduler into its logs, at most `runs_max` in a batch. `spawn` makes a task of what takes time.
+    """Empties the `appends` of a scheduler into its logs, at most `max_runs` in a batch. `spawn` makes a task of what takes time.
 
     `appended` processes the answers; a host may do something else first.
     """
@@ -663,7 +663,7 @@ class AppendQueue:
         self,
         scheduler: Scheduler[Any],
         logs: RunLogs,
-        runs_max: int,
+        max_runs: int,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
         appended: Callable[[Any, Any], None] | None = None,
     ) -> None:
@@ -671,7 +671,7 @@ class AppendQueue:
         self._scheduler = scheduler
         self._logs = logs
         self._store = store = logs.store
-        self._runs_max = runs_max
+        self._max_runs = max_runs
         self._spawn = spawn
         self._appended = appended or scheduler.appended
         self._in_flight = 0
@@ -729,11 +729,11 @@ class AppendQueue:
     def _flush(self) -> None:
         scheduler = self._scheduler
         while scheduler.appends:
-            taken = scheduler.take_appends(self._runs_max)
+            taken = scheduler.take_appends(self._max_runs)
             scheduler.appended(taken, self._store.append_now([entry for _, entry in taken]) or ())
 
     async def _append(self) -> None:
-        taken = self._scheduler.take_appends(self._runs_max)
+        taken = self._scheduler.take_appends(self._max_runs)
         try:
             answers = await self._answers([entry for _, entry in taken])
             if self._scheduler.appends and self._in_flight == 1:  # the store works on the next batch while these answers are processed

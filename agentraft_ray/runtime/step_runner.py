@@ -200,7 +200,7 @@ class RunningStep:
             replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
         recorder = None if self._host is None else self._host.recorder()
-        execution = Execution(loop, self, recorder, replay, compiled.limits, compiled.plan.policies.outage_s)
+        execution = Execution(loop, self, recorder, replay, compiled.limits, compiled.plan.policies.outage_timeout_s)
         restriction = "votes" if function.votes else "is pure" if function.pure or recorder is None else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)
 
@@ -296,15 +296,15 @@ class RunningStep:
         return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
 
     def _returned(self, output: Any) -> StepReturned | StepRaised:
-        bytes_max = self._runner.bytes_max
+        max_bytes = self._runner.max_bytes
         try:
             data = self._function.output_type.encode(output)
         except OutputNotEncodable as error:
             return self._raised(FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}"))
         except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
             return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
-        if len(data) > bytes_max:
-            message = f"PayloadTooLarge: the output is {len(data):,} bytes, over {bytes_max:,}; store it elsewhere and return a reference"
+        if len(data) > max_bytes:
+            message = f"PayloadTooLarge: the output is {len(data):,} bytes, over {max_bytes:,}; store it elsewhere and return a reference"
             return self._raised(FailureCause.TOO_LARGE, message, final=True)
         return StepReturned(self.call, data, self.bill())
 
@@ -401,7 +401,7 @@ class SpeculativeSteps:
             size += sum(len(one) for one, _ in outcome.answers)
             if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.speculate or 0):
                 break
-            if size > self._compiled.limits.ahead_bytes_max:
+            if size > self._compiled.limits.max_ahead_bytes:
                 break
             self._near[step], basis = answer, digest(answer)
             step = plan.follower(step)
@@ -458,7 +458,7 @@ class SpeculativeSteps:
                 return StepRaised(self.call, away.cause, away.message, cost, traceback=away.traceback, outage=away.outage)
             drawn += wanted
             _, lead = leader(answers)
-            wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.samples_max - drawn)
+            wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.max_samples - drawn)
         return StepSamples(tuple(answers.items()), drawn, basis, cost)
 
     async def _sample(self, step: int, sample: int, *, is_first: bool) -> StepReturned | StepRaised:
@@ -493,11 +493,11 @@ def count_executions(counter: PipelineCounter, plan: Plan, step: int, event: Ste
 
 
 class StepRunner:
-    """Runs steps on this event loop and in `threads`; outputs may have `bytes_max`."""
+    """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
 
-    def __init__(self, threads: StepThreads, bytes_max: int) -> None:
+    def __init__(self, threads: StepThreads, max_bytes: int) -> None:
         self.threads = threads
-        self.bytes_max = bytes_max
+        self.max_bytes = max_bytes
         self.children = ChildDefinitions()
 
     def prepare(

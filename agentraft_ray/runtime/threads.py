@@ -51,7 +51,7 @@ class _Threads(concurrent.futures.ThreadPoolExecutor):
 
 def give_threads(loop: asyncio.AbstractEventLoop) -> None:
     """Let a loop of ours run as many sync tools of agents at once as sync steps. By default it has 6 threads on two cores."""
-    loop.set_default_executor(_Threads(Limits().step_threads_max))
+    loop.set_default_executor(_Threads(Limits().max_step_threads))
 
 
 class EventLoopThread:
@@ -245,15 +245,15 @@ os.register_at_fork(after_in_child=_idle.__init__)  # type: ignore[misc]  # a ch
 
 
 class StepThreads:
-    """Runs sync steps for one event loop, at most `threads_max` at a time.
+    """Runs sync steps for one event loop, at most `max_threads` at a time.
 
     The threads are daemons: a step that never returns is abandoned at its time-out, and cannot keep the process from ending. Its
     thread cannot be stopped, so it keeps its room; when all room is held like that, sync steps wait until one of them returns.
     """
 
-    def __init__(self, threads_max: int) -> None:
-        self._threads_max = threads_max
-        self._room = asyncio.Semaphore(threads_max)
+    def __init__(self, max_threads: int) -> None:
+        self._max_threads = max_threads
+        self._room = asyncio.Semaphore(max_threads)
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
         self._is_notified = False  # the event loop will process what has ended
         self._abandoned: list[_Call] = []
@@ -350,7 +350,7 @@ class StepThreads:
     def _abandon(self, call: _Call, loop: asyncio.AbstractEventLoop) -> None:
         call.is_abandoned = True
         self._abandoned.append(call)
-        if len(self._abandoned) == self._threads_max:
+        if len(self._abandoned) == self._max_threads:
             loop.call_later(_HANGING_S, self._warn, tuple(self._abandoned))
 
     def _warn(self, suspects: tuple[_Call, ...]) -> None:
@@ -358,8 +358,8 @@ class StepThreads:
             return
         _log.warning(
             "all %d threads for sync steps hang in abandoned steps (%s); no sync step starts before one returns. "
-            "Give what they wait for a time-out, or raise Limits(step_threads_max=)",
-            self._threads_max,
+            "Give what they wait for a time-out, or raise Limits(max_step_threads=)",
+            self._max_threads,
             ", ".join(sorted({call.step for call in suspects})),
         )
 

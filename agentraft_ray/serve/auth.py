@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
+from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.serve.schemas import Refusal
 
@@ -157,40 +157,40 @@ class Approvers:
         return needed
 
 
-async def approve(ledger: Ledger, approvers: Approvers, run_id: str, step: str, *, by: str, note: str, digest: str, command_id: str) -> int:
-    """Approve what waits at a step, as soon as enough people have; how many are missing. Raises Refusal, and as `Ledger.approve` does."""
-    output, about = await ledger.awaited(run_id, step, digest)  # and only about this one the rule is asked
-    pipeline = (await ledger.summary(run_id)).pipeline
+async def approve(client: Client, approvers: Approvers, run_id: str, step: str, *, by: str, note: str, digest: str, command_id: str) -> int:
+    """Approve what waits at a step, as soon as enough people have; how many are missing. Raises Refusal, and as `Client.approve` does."""
+    output, about = await client.awaited(run_id, step, digest)  # and only about this one the rule is asked
+    pipeline = (await client.summary(run_id)).pipeline
     needed = await approvers.needed(Approval(by=by, run_id=run_id, pipeline=pipeline, step=step, output=output))
     if needed > 1:
-        people = await ledger.endorse(run_id, step, by=by, note=note, digest=about, command_id=command_id and f"{command_id}-endorse")
+        people = await client.endorse(run_id, step, by=by, note=note, digest=about, command_id=command_id and f"{command_id}-endorse")
         missing = needed - len({person.casefold() for person in people})
         if missing > 0:
             return missing
-    await ledger.approve(run_id, step, by=by, note=note, digest=about, command_id=command_id)
+    await client.approve(run_id, step, by=by, note=note, digest=about, command_id=command_id)
     return 0
 
 
-async def answer(ledger: Ledger, approvers: Approvers, run_id: str, said: str, *, question: str, who: Principal, command_id: str) -> int:
+async def answer(client: Client, approvers: Approvers, run_id: str, said: str, *, question: str, who: Principal, command_id: str) -> int:
     """Answer a question of a run or of its child runs once enough humans give the same answer. Return how many are still missing.
 
     The rules are those of the run that asks, so answering through a parent allows nothing that answering the child would not.
     Raises as `approve` does.
     """
-    if await ledger.has_command(run_id, command_id):
+    if await client.has_command(run_id, command_id):
         return 0
-    asked = await ledger.question(run_id, question)
-    pipeline = (await ledger.summary(asked.run_id)).pipeline
+    asked = await client.question(run_id, question)
+    pipeline = (await client.summary(asked.run_id)).pipeline
     refuse_pipeline(who, pipeline)
     output = {"question": asked.question, "answer": said}
     needed = await approvers.needed(Approval(by=who.name, run_id=asked.run_id, pipeline=pipeline, step=asked.step, output=output))
     if needed > 1:
         endorsement = command_id and f"{command_id}-endorse"
-        people = await ledger.endorse_answer(asked.run_id, said, question=asked.digest, by=who.name, command_id=endorsement)
+        people = await client.endorse_answer(asked.run_id, said, question=asked.digest, by=who.name, command_id=endorsement)
         missing = needed - len({person.casefold() for person in people})
         if missing > 0:
             return missing
-    await ledger.answer_exactly(run_id, asked, said, by=who.name, command_id=command_id)
+    await client.answer_exactly(run_id, asked, said, by=who.name, command_id=command_id)
     return 0
 
 

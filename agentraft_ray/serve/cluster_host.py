@@ -8,10 +8,10 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from agentraft_ray.actors.breaker.actor import standings_in
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.runtime.definitions import definition_in, document_name
@@ -24,9 +24,9 @@ __all__ = ["ClusterHost", "opened_on_cluster"]
 class ClusterHost:
     """See `Host`. `coordinators` = what may be submitted, by name. The cluster adopts runs without an owner by itself."""
 
-    def __init__(self, cluster: Cluster, ledger: Ledger, coordinators: Mapping[str, ClusterCoordinator]) -> None:
+    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, ClusterCoordinator]) -> None:
         self._cluster = cluster
-        self._ledger = ledger
+        self._client = client
         self._coordinators = coordinators
 
     async def open(self) -> None:
@@ -48,24 +48,24 @@ class ClusterHost:
 
     async def resume(self, run_id: str) -> bool:
         """See `Host.resume`."""
-        plan = await self._ledger.logs.admitted_plan(run_id)
-        if await definition_in(self._ledger.store, plan) is None:  # started by a script: the cluster needs its definition
+        plan = await self._client.logs.admitted_plan(run_id)
+        if await definition_in(self._client.store, plan) is None:  # started by a script: the cluster needs its definition
             for known in self._coordinators.values():
                 if known.compiled.plan.fingerprint == plan.fingerprint:
-                    await self._ledger.store.put_document(document_name(plan.fingerprint), known.compiled.definition)
+                    await self._client.store.put_document(document_name(plan.fingerprint), known.compiled.definition)
         await self._cluster.background.wait(self._cluster.wake(run_id))
         return True
 
     async def look(self, run_id: str) -> None:
         """See `Host.look`."""
         await self._cluster.background.wait(self._cluster.look(run_id))
-        meta = await self._ledger.logs.meta(run_id)
-        if meta.status != "finished" and not await self._ledger.store.lease_alive(meta.token.owner):
+        meta = await self._client.logs.meta(run_id)
+        if meta.status != "finished" and not await self._client.store.lease_alive(meta.token.owner):
             await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
         """See `Host.breakers`; from the cluster's latest snapshot."""
-        document = await self._ledger.store.document(f"breakers:{self._cluster.name}")
+        document = await self._client.store.document(f"breakers:{self._cluster.name}")
         now = time.time()
         return breaker_views(standings_in(document, now) if document is not None else {}, now)
 
@@ -80,12 +80,12 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
         try:
             store = cluster.new_store()
             await store.open()
-            ledger = Ledger(store, cluster.cipher)
+            client = Client(store, cluster.cipher)
             coordinators = await asyncio.to_thread(_coordinators, cluster, settings)
             try:
-                yield Services(ledger, ClusterHost(cluster, ledger, coordinators), settings)
+                yield Services(client, ClusterHost(cluster, client, coordinators), settings)
             finally:
-                await ledger.close()
+                await client.close()
                 await store.close()
         finally:
             await asyncio.to_thread(cluster.close)

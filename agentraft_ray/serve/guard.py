@@ -50,7 +50,7 @@ class Guard:
         self._settings = settings
         self._tokens = tokens
         self._rates = Rates(settings.requests_per_s, settings.requests_burst)
-        self._in_flight = Shares(room_for(settings.connections_max), "requests")
+        self._in_flight = Shares(room_for(settings.max_connections), "requests")
         self._hosts = {"localhost", "127.0.0.1", "::1", settings.host.strip("[]"), *settings.allowed_hosts}
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
@@ -121,7 +121,7 @@ class Guard:
 
     async def _arrived(self, headers: dict[str, str], receive: Receive) -> Receive:
         """The whole body, within its limits of bytes and time; what the application receives instead."""
-        limit = self._settings.body_bytes_max
+        limit = self._settings.max_body_bytes
         declared = headers.get("content-length", "0")
         if not declared.isdecimal() or int(declared[:20]) > limit:
             raise _too_large(limit)
@@ -195,10 +195,10 @@ def _with_headers(send: Send, *, is_api: bool) -> Send:
 _CLIENTS_MAX = 10_000
 
 
-def room_for(connections_max: int) -> int:
+def room_for(max_connections: int) -> int:
     """How many connections there may be: at most half of the files that this process may open, for runs need files as well."""
     files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return connections_max if files == resource.RLIM_INFINITY else max(1, min(connections_max, files // 2))
+    return max_connections if files == resource.RLIM_INFINITY else max(1, min(max_connections, files // 2))
 
 
 class Rates:

@@ -15,9 +15,9 @@ from typing import Any
 from fastapi import FastAPI, Request
 
 from agentraft_ray import __version__
+from agentraft_ray.client import RunSummary
+from agentraft_ray.client.views import OutputView
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.ledger import RunSummary
-from agentraft_ray.ledger.views import OutputView
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.serve.auth import Principal, Scope
@@ -132,30 +132,30 @@ class McpEndpoint:
 
     async def _settled(self, run_id: str) -> RunSummary:
         """The run when it has ended or waits for something, or its state when the client's time is over."""
-        ledger = self._services.ledger
+        client = self._services.client
         try:
             async with asyncio.timeout(_WAIT_S):
-                async for _ in ledger.follow(run_id):
-                    if (summary := await ledger.summary(run_id)).status != "running":
+                async for _ in client.follow(run_id):
+                    if (summary := await client.summary(run_id)).status != "running":
                         return summary
         except TimeoutError:
             pass
-        return await ledger.summary(run_id)
+        return await client.summary(run_id)
 
     async def _reply(self, run: RunSummary, start: int) -> tuple[str, dict[str, Any]]:
         found: dict[str, Any] = {"run_id": run.run_id, "status": run.status}
         match run.status:
             case "succeeded":
-                ledger = self._services.ledger
-                last = (await ledger.view(run.run_id, steps_from=run.steps - 1, steps_count=1)).steps_shown[0].name
-                output = await ledger.output(run.run_id, last, start=start, count=_OUTPUT_CHARS)
+                client = self._services.client
+                last = (await client.view(run.run_id, steps_from=run.steps - 1, steps_count=1)).steps_shown[0].name
+                output = await client.output(run.run_id, last, start=start, count=_OUTPUT_CHARS)
                 if not output.is_shown:
                     part = {"output_part": output.text, "start": start, "next_start": output.next, "is_text": output.is_text}
                     return f"{_part_notice(run.run_id, output, start)}\n\n{output.text}", found | part
                 value = output.value
                 return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), found | {"output": value}
             case "running" | "waiting":
-                waiting_for = (await self._services.ledger.view(run.run_id, steps_count=0)).waiting_for  # a summary abbreviates them
+                waiting_for = (await self._services.client.view(run.run_id, steps_count=0)).waiting_for  # a summary abbreviates them
                 waits = f"waits for {written_out(', '.join(waiting_for), coded)}" if waiting_for else "is running"
                 return f"run {run.run_id} {waits}; {_LOOK} returns its state", found | {"waiting_for": list(waiting_for)}
             case _:

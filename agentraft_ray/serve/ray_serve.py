@@ -37,7 +37,7 @@ def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int
     def build() -> FastAPI:
         return create_app(settings, opened_on_cluster(settings, place))
 
-    return serve.deployment(name=_APPLICATION, num_replicas=replicas, max_ongoing_requests=settings.streams_max + _ANSWERS_MAX)(
+    return serve.deployment(name=_APPLICATION, num_replicas=replicas, max_ongoing_requests=settings.max_streams + _ANSWERS_MAX)(
         serve.ingress(build)()
     ).bind()
 

@@ -15,10 +15,10 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
+from agentraft_ray.client import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
 from agentraft_ray.cluster.pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
-from agentraft_ray.ledger import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.result import RunStatusName
@@ -105,13 +105,13 @@ RunPath = Annotated[
 
 async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Principal:
     if who.pipelines:
-        refuse_pipeline(who, (await services.ledger.summary(run_id)).pipeline)
+        refuse_pipeline(who, (await services.client.summary(run_id)).pipeline)
     return who
 
 
 async def _notify(services: Services, run_id: str) -> None:
     """Have the owner of a run read its inbox soon. A child run continues only when its ancestors do, so notify them too."""
-    for one in (run_id, *await services.ledger.ancestors(run_id)):
+    for one in (run_id, *await services.client.ancestors(run_id)):
         await services.host.look(one)
 
 
@@ -232,9 +232,9 @@ async def list_runs(
 ) -> RunPage:
     """Runs, newest first: those that have not finished, then the others. A page may be short and still have a `next`."""
     if run_id:
-        return RunPage(tuple(await services.ledger.summaries(run_id)))
+        return RunPage(tuple(await services.client.summaries(run_id)))
     wanted = RunFilter(frozenset(status or ()), pipeline, text)
-    return await services.ledger.page(wanted, limit=limit, after=after)
+    return await services.client.page(wanted, limit=limit, after=after)
 
 
 @run_router.get("/{run_id}", response_model=RunView, responses=problems(404, 410))
@@ -246,7 +246,7 @@ async def get_run(
     steps_count: Annotated[int, Query(ge=0, le=500)] = 100,
 ) -> RunView:
     """One run in full, with some of its steps."""
-    return await services.ledger.view(run_id, steps_from=steps_from, steps_count=steps_count)
+    return await services.client.view(run_id, steps_from=steps_from, steps_count=steps_count)
 
 
 @run_router.get("/{run_id}/timeline", response_model=Timeline, responses=problems(404, 410))
@@ -258,7 +258,7 @@ async def get_timeline(
     count: Annotated[int, Query(ge=1, le=1_000)] = 200,
 ) -> Timeline:
     """The records of its log, one entry each."""
-    return await services.ledger.timeline(run_id, start=start, count=count)
+    return await services.client.timeline(run_id, start=start, count=count)
 
 
 @run_router.get("/{run_id}/output", response_model=OutputView, responses=problems(404, 409, 410))
@@ -276,13 +276,13 @@ async def get_output(
     With `position` instead the output that this record is about, also one that was rejected, where the run keeps those; at 0 the inputs of
     the task. `text` is what people decide about, in parts of 65,536 characters; a decision with the `digest` is about exactly that.
     """
-    return await services.ledger.output(run_id, step, position=position, start=start, count=_TEXT_CHARS)
+    return await services.client.output(run_id, step, position=position, start=start, count=_TEXT_CHARS)
 
 
 @run_router.get("/{run_id}/audit", response_model=AuditReport, responses=problems(404, 410))
 async def audit_run(run_id: RunPath, services: Serving, _: Reader, __: InTurn) -> AuditReport:
     """Whether its log is whole, and every commit carries a passing verdict about exactly its output."""
-    return await services.ledger.audit(run_id)
+    return await services.client.audit(run_id)
 
 
 @run_router.post("/{run_id}/approve", status_code=202, response_model=Done, responses=problems(404, 409, 410))
@@ -292,7 +292,7 @@ async def approve_step(
     """Approve what the run waits for at a step. Where several people must, it counts with the last of them."""
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     command_id = key_id(who, idempotency_key, "approve", run_id)
-    missing = await approve(services.ledger, services.approvers, run_id, decision.step, command_id=command_id, **words)
+    missing = await approve(services.client, services.approvers, run_id, decision.step, command_id=command_id, **words)
     await _notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
@@ -301,7 +301,7 @@ async def approve_step(
 async def deny_step(run_id: RunPath, decision: Decision, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None) -> Done:
     """Refuse it: the output is discarded and the step tries again, within its retries; refusing to start a step ends the run."""
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
-    await services.ledger.deny(run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **words)
+    await services.client.deny(run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **words)
     await _notify(services, run_id)
     return Done(run_id=run_id)
 
@@ -313,7 +313,7 @@ async def answer_question(
     """Answer a question of the run or of one of its child runs. `question` is the `digest` that the run shows with it. The first answer
     counts; if several reviewers must decide, the first answer that enough of them give. The rules of the run that asks apply."""
     command_id = key_id(who, idempotency_key, "answer", run_id)
-    missing = await answer(services.ledger, services.approvers, run_id, said.answer, question=said.question, who=who, command_id=command_id)
+    missing = await answer(services.client, services.approvers, run_id, said.answer, question=said.question, who=who, command_id=command_id)
     await _notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
@@ -331,7 +331,7 @@ async def label_output(run_id: RunPath, said: Label, services: Serving, who: Dec
 async def cancel_run(run_id: RunPath, services: Serving, who: Decider, idempotency_key: IdempotencyKey = None) -> Done:
     """Cancel a run in any state. One that has finished stays as it is."""
     command_id = key_id(who, idempotency_key, "cancel", run_id)
-    is_ended = await services.ledger.cancel(run_id, by=who.name, command_id=command_id)
+    is_ended = await services.client.cancel(run_id, by=who.name, command_id=command_id)
     if not is_ended:
         await _notify(services, run_id)
     return Done(run_id=run_id, is_ended=is_ended)
@@ -341,7 +341,7 @@ async def cancel_run(run_id: RunPath, services: Serving, who: Decider, idempoten
 async def retry_run(run_id: RunPath, services: Serving, who: Decider, asked: Retrying | None = None) -> Forked:
     """Try a run again that has failed or was cancelled: under its own id and keys, from where it failed, with fresh retries."""
     asked = asked or Retrying.model_validate({})
-    await services.ledger.retry(run_id, budget=budget_of(asked.budget), by=who.name, fresh=asked.fresh)
+    await services.client.retry(run_id, budget=budget_of(asked.budget), by=who.name, fresh=asked.fresh)
     return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
 
@@ -351,7 +351,7 @@ async def fork_run(
 ) -> Forked:
     """A new run of the same pipeline that shares everything before a step, and continues from there."""
     new_id = asked.run_id or key_id(who, idempotency_key, "fork", run_id) or None
-    made = await services.ledger.fork(run_id, asked.step, new_id=new_id, new_keys=asked.new_keys)
+    made = await services.client.fork(run_id, asked.step, new_id=new_id, new_keys=asked.new_keys)
     response.headers["location"] = _path(made)
     return Forked(run_id=made, is_driven=await services.host.resume(made))
 
@@ -375,7 +375,7 @@ async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
 async def list_verifiers(services: Serving, measured: Calibrations, _: Reader) -> list[MeasuredScore]:
     """What verifiers did, counted from all logs of the store, and what their calibrations measured, where this server has these. Reading
     many logs takes a while: until all are read, the counts are too low and `is_complete` is false."""
-    scores, is_complete = await services.ledger.scores.current(_COUNTING_S)
+    scores, is_complete = await services.client.scores.current(_COUNTING_S)
     return measured_scores(scores, measured, is_complete=is_complete)
 
 
@@ -464,17 +464,17 @@ async def follow_run(
     """
     known = last_event_id or after
     place = place_of(run_id, known)
-    summary = await services.ledger.summary(run_id)
+    summary = await services.client.summary(run_id)
     is_over = summary.status not in {"running", "waiting"}
-    if is_over and place[0] == summary.records - 1 and not [event async for event in services.ledger.events(run_id, known)]:
+    if is_over and place[0] == summary.records - 1 and not [event async for event in services.client.events(run_id, known)]:
         return Response(status_code=204)
-    return _streamed(services, services.ledger.follow(run_id, known), _event_frame)
+    return _streamed(services, services.client.follow(run_id, known), _event_frame)
 
 
 @stream_router.get("/changes", response_class=Response, responses={**_stream("update"), **problems()})
 async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Response:
     """The change feed of the store: each `update` event lists the runs that changed. After a gap, or if `is_partial`, list again."""
-    return _streamed(services, services.ledger.change_feed.updates(), _update_frame)
+    return _streamed(services, services.client.change_feed.updates(), _update_frame)
 
 
 def _streamed(services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]) -> Response:

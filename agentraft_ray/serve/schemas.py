@@ -1,4 +1,4 @@
-"""The bodies of the HTTP API: requests, short answers, and errors as RFC 9457 problem documents. The ledger makes the views of runs."""
+"""The bodies of the HTTP API: requests, short answers, and errors as RFC 9457 problem documents. The client makes the views of runs."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
     AgentRaftError,
     ErrorType,
@@ -24,7 +25,6 @@ from agentraft_ray.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from agentraft_ray.ledger import NodeView
 from agentraft_ray.runtime.commands import MAX_ANSWER_CHARS
 
 __all__ = [

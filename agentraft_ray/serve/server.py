@@ -68,7 +68,7 @@ class Server(uvicorn.Server):
         """Begin to accept connections on the sockets."""
         await super().startup([])
         settings = self._services.settings
-        self._connections = Connections(self.server_state, room_for(settings.connections_max), settings.client_timeout_s, self._connection)
+        self._connections = Connections(self.server_state, room_for(settings.max_connections), settings.client_timeout_s, self._connection)
         self._accepting = [asyncio.create_task(self._connections.accept(one), name="accepting connections") for one in sockets or ()]
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -352,11 +352,11 @@ class Waiting:
 
 
 class Connections:
-    """Accepts connections, at most `connections_max` at a time. When all are taken, one that only waits makes room for the next."""
+    """Accepts connections, at most `max_connections` at a time. When all are taken, one that only waits makes room for the next."""
 
-    def __init__(self, state: ServerState, connections_max: int, client_timeout_s: float, make: Callable[[Waiting], Connection]) -> None:
+    def __init__(self, state: ServerState, max_connections: int, client_timeout_s: float, make: Callable[[Waiting], Connection]) -> None:
         self._state = state
-        self._connections_max = connections_max
+        self._max_connections = max_connections
         self._client_timeout_s = client_timeout_s
         self._make = make
         self._waiting = Waiting()
@@ -393,11 +393,11 @@ class Connections:
             newcomer.close_now()
 
     async def _welcome(self, newcomer: PendingConnection) -> None:
-        while len(self._newcomers) + len(self._state.connections) >= self._connections_max:
+        while len(self._newcomers) + len(self._state.connections) >= self._max_connections:
             if self._rates.wait_s(""):
                 await asyncio.sleep(_AT_ONCE / _CLOSED_PER_S)
             elif not self._waiting.close_one():
-                _log.warning("all %d connections are answering requests; a further one is refused", self._connections_max)
+                _log.warning("all %d connections are answering requests; a further one is refused", self._max_connections)
                 newcomer.socket.close()
                 return
         self._waiting.add(newcomer)

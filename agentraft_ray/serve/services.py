@@ -1,4 +1,4 @@
-"""What the routes work with: the ledger of a store, and the host of the runs that a server accepts (a cluster: see `cluster_host`)."""
+"""What the routes work with: the client of a store, and the host of the runs that a server accepts (a cluster: see `cluster_host`)."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from typing import Literal, Protocol
 from agentraft_ray.api import coordinator_of
 from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.checkpoint.base import RunMeta, RunPlace
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import cipher_of, limits_of, store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.outages import SCOPE
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
@@ -49,7 +49,7 @@ _HEAVY_MAX = 4  # requests that read a whole log or a large output, at a time
 class Services:
     """`closing` is set when the server is about to stop, so that streams end."""
 
-    ledger: Ledger
+    client: Client
     host: Host
     settings: ServeSettings
     closing: asyncio.Event = field(default_factory=asyncio.Event)
@@ -59,7 +59,7 @@ class Services:
 
     def __post_init__(self) -> None:
         """Raises InvalidConfig for approvers that cannot be."""
-        self.streams = Shares(self.settings.streams_max, "event streams")
+        self.streams = Shares(self.settings.max_streams, "event streams")
         self.approvers = Approvers(self.settings.approvers)
 
 
@@ -78,14 +78,14 @@ def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
     async def opening() -> AsyncIterator[Services]:
         opened = store_of(store)
         await opened.open()
-        ledger = Ledger(opened, cipher_of(store), limits_of(store))
-        host: Host = LocalHost(ledger, references, runs_max=settings.runs_max, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
+        client = Client(opened, cipher_of(store), limits_of(store))
+        host: Host = LocalHost(client, references, max_runs=settings.max_runs, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
         try:
             await host.open()
-            yield Services(ledger, host, settings)
+            yield Services(client, host, settings)
         finally:
             await host.close()
-            await ledger.close()
+            await client.close()
             await opened.close()
 
     return opening
@@ -172,17 +172,17 @@ def refuse_alike(served: Mapping[str, CompiledPipeline]) -> None:
 
 
 class LocalHost:
-    """Drives runs in this process, over the store of `ledger`. `references` = what may be submitted, by name.
+    """Drives runs in this process, over the store of `client`. `references` = what may be submitted, by name.
 
     Runs of these pipelines without an owner are resumed, wherever they started: at once, and again every `adopt_s` seconds.
     """
 
     def __init__(
-        self, ledger: Ledger, references: Mapping[str, PipelineReference], *, runs_max: int = 20_000, adopt_s: float = 15.0
+        self, client: Client, references: Mapping[str, PipelineReference], *, max_runs: int = 20_000, adopt_s: float = 15.0
     ) -> None:
-        self._ledger = ledger
+        self._client = client
         self._references = dict(references)
-        self._runs_max = runs_max
+        self._max_runs = max_runs
         self._adopt_s = adopt_s
         refuse_alike({name: known.compiled for name, known in self._references.items()})
         self._coordinators = {known.fingerprint: self._coordinator(known) for known in self._references.values()}
@@ -192,7 +192,7 @@ class LocalHost:
     async def open(self) -> None:
         """See `Host.open`."""
         for known in self._references.values():
-            await keep(self._ledger.store, known)
+            await keep(self._client.store, known)
         if self._references:
             self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
@@ -212,14 +212,14 @@ class LocalHost:
         known = self._references.get(name)
         if known is None:
             raise not_served(name, self._references)
-        if sum(coordinator.under_way for coordinator in self._coordinators.values()) >= self._runs_max:
-            raise StoreUnavailable(f"{self._runs_max:,} runs are in progress here; submit again when some of them have ended", url="")
+        if sum(coordinator.under_way for coordinator in self._coordinators.values()) >= self._max_runs:
+            raise StoreUnavailable(f"{self._max_runs:,} runs are in progress here; submit again when some of them have ended", url="")
         handle = await self._coordinators[known.fingerprint].submit(task, run_id=run_id)
         return handle.created
 
     async def resume(self, run_id: str) -> bool:
         """See `Host.resume`."""
-        coordinator = self._coordinators.get((await self._ledger.logs.admitted_plan(run_id)).fingerprint)
+        coordinator = self._coordinators.get((await self._client.logs.admitted_plan(run_id)).fingerprint)
         if coordinator is None:
             return False
         await coordinator.recover(run_id)
@@ -242,12 +242,12 @@ class LocalHost:
     # --- what they are made of -------------------------------------------------------------------------------------------------
 
     def _coordinator(self, known: PipelineReference) -> Coordinator:
-        return coordinator_of(known.compiled, self._ledger.store, self._ledger.logs.cipher, self._note)
+        return coordinator_of(known.compiled, self._client.store, self._client.logs.cipher, self._note)
 
     def _note(self, event: Event) -> None:
         if event.position >= 0:
-            self._ledger.change_feed.moved(event.run_id)
-            self._ledger.watch.nudge(event.run_id)
+            self._client.change_feed.moved(event.run_id)
+            self._client.watch.nudge(event.run_id)
 
     async def _keep_adopting(self) -> None:
         while True:
@@ -258,7 +258,7 @@ class LocalHost:
             await asyncio.sleep(self._adopt_s)
 
     async def _adopt(self) -> None:
-        store = self._ledger.store
+        store = self._client.store
         before: RunPlace | None = None
         while places := await store.list_runs("unfinished", _CHUNK, before):
             before = places[-1]
@@ -266,7 +266,7 @@ class LocalHost:
             for place, meta in zip(places, metas, strict=True):
                 if isinstance(meta, RunMeta) and meta.index and await self._is_alone(place.run_id, meta):
                     try:
-                        forked_from = (await self._ledger.logs.first_record(place.run_id)).forked_from
+                        forked_from = (await self._client.logs.first_record(place.run_id)).forked_from
                         if not is_partial(forked_from, meta):  # to complete it, fork it again, or cancel it
                             await self.resume(place.run_id)
                     except StoreUnavailable:
@@ -284,7 +284,7 @@ class LocalHost:
             or any(coordinator.drives(run_id) for coordinator in self._coordinators.values())
         ):
             return False
-        return meta.status == "parked" or not await self._ledger.store.lease_alive(meta.token.owner)
+        return meta.status == "parked" or not await self._client.store.lease_alive(meta.token.owner)
 
 
 def not_served(name: str, known: Iterable[str]) -> InvalidConfig:

@@ -12,7 +12,7 @@ from pydantic_settings import SettingsConfigDict
 from agentraft_ray.cluster.pipeline_references import budget_of
 from agentraft_ray.cluster.settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import OnOpen, RetryPolicy, Undecided
+from agentraft_ray.limits import OnBreakerOpen, OnUndecided, RetryPolicy
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from agentraft_ray.serve.auth import Tokens, new_token, read_tokens
 
@@ -29,9 +29,9 @@ class PipelineSettings(BaseModel):
     max_retries: int = Field(2, ge=0)
     failure_threshold: int = Field(5, ge=1)
     cooldown_seconds: float = Field(30.0, ge=0)
-    on_open: OnOpen = "park"
-    outage_s: float = Field(900.0, ge=0)
-    undecided: Undecided | None = None
+    on_breaker_open: OnBreakerOpen = "park"
+    outage_timeout_s: float = Field(900.0, ge=0)
+    on_undecided: OnUndecided | None = None
     require_model: bool = False
     keep_rejected: bool = False
     budget: dict[str, float] = {}
@@ -42,9 +42,9 @@ class PipelineSettings(BaseModel):
             retry=RetryPolicy(max_retries=self.max_retries),
             failure_threshold=self.failure_threshold,
             cooldown_seconds=self.cooldown_seconds,
-            on_open=self.on_open,
-            outage_s=self.outage_s,
-            undecided=self.undecided,
+            on_breaker_open=self.on_breaker_open,
+            outage_timeout_s=self.outage_timeout_s,
+            on_undecided=self.on_undecided,
             budget=budget_of(self.budget),
             require_model=self.require_model,
             keep_rejected=self.keep_rejected,
@@ -74,15 +74,15 @@ class ServeSettings(LayeredSettings):
     approvers: int | str = Field(1, description="how many people must approve, or 'module:function', which says so for each approval")
     calibrations: tuple[Path, ...] = Field((), description="calibration files; the verifiers that they are of are shown with their recall")
     cases: Path | None = Field(None, description="a file of `agentraft verifier logs`; people label its doubtful outputs in the monitor")
-    connections_max: int = Field(2_000, ge=1, description="of all clients, at a time; never more than half of the files that may be open")
+    max_connections: int = Field(2_000, ge=1, description="of all clients, at a time; never more than half of the files that may be open")
     client_timeout_s: float = Field(10.0, gt=0, description="for a request that does not arrive, or an answer that is not read")
-    body_bytes_max: int = Field(1024 * 1024, ge=1, description="of one request")
+    max_body_bytes: int = Field(1024 * 1024, ge=1, description="of one request")
     body_s: float = Field(30.0, gt=0, description="how long a request may take to arrive")
     requests_per_s: float = Field(100.0, gt=0, description="of one client, in the long run")
     requests_burst: int = Field(200, ge=1, description="of one client, at once")
-    streams_max: int = Field(1_000, ge=1, description="event streams that are open at a time")
+    max_streams: int = Field(1_000, ge=1, description="event streams that are open at a time")
     heartbeat_s: float = Field(15.0, gt=0, description="a silent event stream says that it is still there")
-    runs_max: int = Field(20_000, ge=1, description="runs that are driven here at a time; further submissions are put off")
+    max_runs: int = Field(20_000, ge=1, description="runs that are driven here at a time; further submissions are put off")
     adopt_s: float = Field(15.0, gt=0, description="how often runs without an owner are found and resumed")
 
     @field_validator("pipelines", mode="before")

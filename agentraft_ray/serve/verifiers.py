@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 
+from agentraft_ray.client import VerifierScore
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.ledger import VerifierScore
 from agentraft_ray.serve.schemas import Label, Refusal
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration.cases import LabelledCase, cases_in, is_in_doubt, keep_label

@@ -40,7 +40,7 @@ from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 __all__ = ["LogWriter", "StoreConformance", "admitted", "new_run_id"]
 
 _DEADLINE_S = 10.0
-_DOCUMENT_BYTES_MAX = 1024 * 1024  # the default of `Limits.document_bytes_max`
+_DOCUMENT_BYTES_MAX = 1024 * 1024  # the default of `Limits.max_document_bytes`
 
 
 def new_run_id() -> str:

@@ -101,14 +101,14 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--rank", type=int, default=16, help="of the LoRA; 0 trains all weights")
     verb.add_argument("--learning-rate", type=float, default=2e-4, help="the highest, after the warm-up")
     verb.add_argument("--batch", type=int, default=8, help="cases in a step, on each GPU")
-    verb.add_argument("--tokens-max", type=int, default=2_048, help="the longest text that is read")
+    verb.add_argument("--max-prompt-tokens", type=int, default=2_048, help="the longest text that is read")
     verb.add_argument("--trust-verifiers", action="store_true", help="count outputs that only a verifier has judged, too")
     verb.set_defaults(run_command=_train)
     return top
 
 
 def _train(asked: argparse.Namespace) -> None:
-    settings = Settings(asked.model, asked.epochs, asked.learning_rate, asked.batch, asked.rank, asked.tokens_max)
+    settings = Settings(asked.model, asked.epochs, asked.learning_rate, asked.batch, asked.rank, asked.max_prompt_tokens)
     found = finetune(_labelled(asked), asked.out, settings)
     print(f"recall {found.recall}, false alarms {found.false_alarms}, on requests that it was not trained on")
     print(f'written to {asked.out}; use it with VLLMVerifier("{asked.out}")')

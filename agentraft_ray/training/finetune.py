@@ -30,14 +30,14 @@ _MEASURED = "measured.json"
 
 
 class Settings(NamedTuple):
-    """How a model is trained. `rank` = of the LoRA, 0 trains all weights; `tokens_max` = the longest text that is read."""
+    """How a model is trained. `rank` = of the LoRA, 0 trains all weights; `max_prompt_tokens` = the longest text that is read."""
 
     base: str = BASE
     epochs: float = 3.0
     learning_rate: float = 2e-4
     batch: int = 8
     rank: int = 16
-    tokens_max: int = 2_048
+    max_prompt_tokens: int = 2_048
     seed: int = 0
 
 
@@ -62,7 +62,7 @@ def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Ev
     require_extra("Training a verifier", "train")
     import torch  # noqa: PLC0415 - an extra
 
-    train, test = _halves(_examples(cases, settings.tokens_max), settings.seed)
+    train, test = _halves(_examples(cases, settings.max_prompt_tokens), settings.seed)
     for part in (train, test):
         if len({example.label == PASS for example in part}) < 2:
             raise InvalidConfig(f"{len(cases)} cases are too few, or all of one kind; label right and wrong outputs to ten requests")
@@ -76,11 +76,11 @@ def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Ev
     return Evaluation(Proportion(*found["recall"]), Proportion(*found["false_alarms"]))
 
 
-def _examples(cases: Sequence[LabelledCase], tokens_max: int) -> list[_Example]:
+def _examples(cases: Sequence[LabelledCase], max_prompt_tokens: int) -> list[_Example]:
     """One text for each case. A wrong output that makes several is left out: it is unknown which part is wrong."""
     found = []
     for at, case in enumerate(cases):
-        texts = classifier_texts(case.request, tokens_max)
+        texts = classifier_texts(case.request, max_prompt_tokens)
         if case.is_right or len(texts) == 1:
             found += [_Example(text, PASS if case.is_right else case.expected.value, case.group or f"\0{at}") for text in texts]
     return found
@@ -112,7 +112,7 @@ def _train(train: Sequence[_Example], test: Sequence[_Example], out: Path, setti
         model = _with_adapter(model, settings.rank)
 
     def encoded(examples: Sequence[_Example]) -> list[dict[str, Any]]:
-        tokens = tokenizer([one.text for one in examples], truncation=True, max_length=settings.tokens_max)["input_ids"]
+        tokens = tokenizer([one.text for one in examples], truncation=True, max_length=settings.max_prompt_tokens)["input_ids"]
         return [{"input_ids": ids, "labels": labels.index(one.label)} for ids, one in zip(tokens, examples, strict=True)]
 
     right = sum(example.label == PASS for example in train)

@@ -21,6 +21,7 @@ from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.tracebacks import described, text_of
 from agentraft_ray.verifier.content import fields_of
 
@@ -185,6 +186,7 @@ class VerifyInput:
     all of them. `deadline_s` is how long the verdict may take, in seconds. What it may cost, and what it has cost so far, is in
     `spending`; the verdict does not depend on either.
     `is_suspect`: the output is committed, and is judged again because a later step was blamed on it.
+    `calls` is the trace of the step: its model calls, tool calls, effects, questions and child runs, in order.
     """
 
     task: Task
@@ -195,30 +197,7 @@ class VerifyInput:
     deadline_s: float | None = None
     spending: Spending = field(default_factory=Spending, repr=False, compare=False)
     is_suspect: bool = False
-
-    def __init__(
-        self,
-        task: Task,
-        step: Step,
-        output: Any,
-        history: Sequence[tuple[str, Any]] | None = None,
-        attempt: int = 0,
-        deadline_s: float | None = None,
-        spending: Spending | None = None,
-        is_suspect: bool = False,
-    ) -> None:
-        # Every step makes one, and what a frozen dataclass does by itself takes four times as long.
-        fields = {
-            "task": task,
-            "step": step,
-            "output": output,
-            "history": [] if history is None else history,
-            "attempt": attempt,
-            "deadline_s": deadline_s,
-            "spending": Spending() if spending is None else spending,
-            "is_suspect": is_suspect,
-        }
-        object.__setattr__(self, "__dict__", fields)
+    calls: Sequence[TracedCall] = ()
 
     @property
     def says_nothing(self) -> bool:

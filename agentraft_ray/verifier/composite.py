@@ -47,7 +47,7 @@ __all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
 # models of seven families were worth about two votes.
 
 Rule = Literal["veto", "k_of_n", "ahead_by"]
-_EVIDENCE_MAX = Limits().evidence_max
+_EVIDENCE_MAX = Limits().max_evidence
 
 
 class QuorumVerifier(Verifier):
@@ -399,22 +399,22 @@ class CachedVerifier(Verifier):
     verifier of the same identity, which names its prompt and its calibration.
 
     Only passes and rejections are remembered, never faults or abstentions. A cached verdict is marked (`VerificationResult.cached`, and the
-    certificate), and costs nothing. At most `verdicts_max` are kept in each process, the one used longest ago goes first; on a cluster they
+    certificate), and costs nothing. At most `max_verdicts` are kept in each process, the one used longest ago goes first; on a cluster they
     are in the verifier actors, and gone when one restarts.
 
     The id of a task is a part of it, so a verdict is repeated within a run and its resumes and forks. With ``across_runs=True`` the id does
     not count, for verifiers that ignore it; all of ours do.
 
-    Values that have no encoding, and requests with more than `cached_history_max` earlier outputs, are judged each time. So is a
+    Values that have no encoding, and requests with more than `max_cached_history` earlier outputs, are judged each time. So is a
     committed output that a later verdict blames.
     """
 
-    def __init__(self, verifier: Verifier, *, across_runs: bool = False, verdicts_max: int = _LIMITS.cached_verdicts_max) -> None:
-        if verdicts_max < 1:
-            raise InvalidConfig(f"verdicts_max={verdicts_max} must be at least 1; for no cache, use the verifier alone")
+    def __init__(self, verifier: Verifier, *, across_runs: bool = False, max_verdicts: int = _LIMITS.max_cached_verdicts) -> None:
+        if max_verdicts < 1:
+            raise InvalidConfig(f"max_verdicts={max_verdicts} must be at least 1; for no cache, use the verifier alone")
         self._verifier = verifier
         self._across_runs = across_runs
-        self._verdicts_max = verdicts_max
+        self._max_verdicts = max_verdicts
         self._kept: OrderedDict[bytes, VerificationResult] = OrderedDict()
 
     @settable
@@ -477,14 +477,14 @@ class CachedVerifier(Verifier):
         if flaw_of(verdict) is None and verdict.kind in GIVEN:
             self._kept[key] = replace(verdict, cost=FREE, cached=True, verifier=verdict.verifier or self.name)
             self._kept.move_to_end(key)
-            if len(self._kept) > self._verdicts_max:
+            if len(self._kept) > self._max_verdicts:
                 self._kept.popitem(last=False)
         return verdict
 
     def _key(self, request: VerifyInput) -> bytes | None:
         """A digest of everything that the verdict may depend on; None if there is none. It may read earlier outputs from a store."""
         task, step = request.task, request.step
-        if len(request.history) > _LIMITS.cached_history_max:
+        if len(request.history) > _LIMITS.max_cached_history:
             return None
         try:
             whole = _ENCODER.encode(

@@ -34,7 +34,7 @@ from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
 
 __all__ = ["GroundingVerifier", "given_to"]
 
-_EVIDENCE_MAX = Limits().evidence_max
+_EVIDENCE_MAX = Limits().max_evidence
 _EXCERPT_CHARS_MAX = 120
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
 _WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"

@@ -41,7 +41,7 @@ __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
 CompleteFunction = Callable[[str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"]
 
-_TEXT_CHARS_MAX = Limits().hint_chars_max
+_TEXT_CHARS_MAX = Limits().max_hint_chars
 _REASON_CHARS_MAX = 500
 _DEADLINE_S = Limits().verifier_timeout_s
 _ANSWERS_BY = 0.98
@@ -57,7 +57,7 @@ class LLMVerifier(ThresholdVerifier):
 
     A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is INCOMPLETE without a call. An output over
     `window_chars` is judged in overlapping windows, in order: all must pass, the first that does not decides. One of more than
-    `windows_max` windows is not judged: the verifier abstains. It abstains if asking again would not help: the model refuses, a filter of
+    `max_windows` windows is not judged: the verifier abstains. It abstains if asking again would not help: the model refuses, a filter of
     the provider blocks, the prompt is too long for the model, or there is no time for all windows. Of the task's goal, its inputs and
     earlier outputs, `context_chars` are shown; what was omitted is listed in the verdict's evidence.
 
@@ -85,7 +85,7 @@ class LLMVerifier(ThresholdVerifier):
         context_chars: int = CONTEXT_CHARS_MAX,
         window_chars: int = 24_000,
         window_overlap_chars: int = 1_000,
-        windows_max: int = 64,
+        max_windows: int = 64,
     ) -> None:
         if provider is None:
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
@@ -94,7 +94,7 @@ class LLMVerifier(ThresholdVerifier):
             raise InvalidConfig(f"unknown provider {provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
         if base_url is not None and model is None:
             raise InvalidConfig(f"which model is served at {base_url}? Pass model=")
-        if not 0.0 <= pass_threshold <= 1.0 or max_tokens < 1 or windows_max < 1 or context_chars < 0:
+        if not 0.0 <= pass_threshold <= 1.0 or max_tokens < 1 or max_windows < 1 or context_chars < 0:
             raise InvalidConfig(f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive limits")
         if not 0 <= window_overlap_chars < window_chars // 2:
             raise InvalidConfig(f"windows of {window_chars} characters cannot overlap by {window_overlap_chars}; use less than half")
@@ -107,13 +107,13 @@ class LLMVerifier(ThresholdVerifier):
         self._complete_fn = complete_fn
         self._context_chars = context_chars
         self._window = (window_chars, window_overlap_chars)
-        self._windows_max = windows_max
+        self._max_windows = max_windows
         self._config = ProviderConfig(
             provider, self.model, api_key, region, base_url, temperature, max_tokens, ProviderLimits() if limits is None else limits
         )
         answer_tokens = max_tokens
         if complete_fn is None:
-            answer_tokens = self._config.tokens_max(traits_of(provider, self.model, compatible=base_url is not None))
+            answer_tokens = self._config.output_token_limit(traits_of(provider, self.model, compatible=base_url is not None))
         self._billing = Billing(provider, self.model, answer_tokens, prices, base_url)
         self._set_threshold(None if pass_threshold == DEFAULT_THRESHOLD else pass_threshold, calibration)
 
@@ -170,8 +170,8 @@ class LLMVerifier(ThresholdVerifier):
             "prompt": PROMPT_VERSION,
             "calibration": self.calibration.version if self.calibration else "",
         }
-        if len(parts) > self._windows_max:
-            reasoning = f"the output makes {len(parts)} windows, more than windows_max={self._windows_max}; split the step or raise it"
+        if len(parts) > self._max_windows:
+            reasoning = f"the output makes {len(parts)} windows, more than max_windows={self._max_windows}; split the step or raise it"
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         lowest = 1.0
         said: list[str] = []
@@ -194,7 +194,7 @@ class LLMVerifier(ThresholdVerifier):
 
         text = render(request.output)
         size, overlap = self._window
-        is_judged = len(text) <= size * self._windows_max  # else there are too many windows, whatever their contents
+        is_judged = len(text) <= size * self._max_windows  # else there are too many windows, whatever their contents
 
         def prepare() -> tuple[PromptContext, list[str]]:
             return question(request, self._context_chars), list(windows(visible(text) if is_judged else text, size, overlap))

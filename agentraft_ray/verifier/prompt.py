@@ -180,10 +180,10 @@ def compact(value: Any) -> str:
         return " ".join(render(value).split())
 
 
-def classifier_texts(request: VerifyInput, tokens_max: int = 512, windows_max: int | None = None) -> tuple[str, ...]:
-    """What a classifying model that reads `tokens_max` tokens is given: one text for each window of the output; none of it is left out.
+def classifier_texts(request: VerifyInput, max_prompt_tokens: int = 512, max_windows: int | None = None) -> tuple[str, ...]:
+    """Return the inputs of a classifier that reads `max_prompt_tokens` tokens: one text per window of the output, omitting nothing.
 
-    Of an output that makes more than `windows_max` the first `windows_max` + 1 are given: enough to see that there are too many.
+    Of an output that makes more than `max_windows` the first `max_windows` + 1 are given: enough to see that there are too many.
 
     >>> from agentraft_ray import Step, Task
     >>> classifier_texts(VerifyInput(Task("Which is larger?", {"numbers": "3 and 8"}), Step("answer", str), "8"))
@@ -191,13 +191,13 @@ def classifier_texts(request: VerifyInput, tokens_max: int = 512, windows_max: i
     """
     asked = _plain(request_text(request))
     output = "" if is_empty(request.output) else compact(request.output)
-    tokens = tokens_max // _WINDOW_SHARE
+    tokens = max_prompt_tokens // _WINDOW_SHARE
     dense = max(
         1.0, 4 * _tokens(output[:_CONTEXT_CHARS_MAX]) / max(1, len(output[:_CONTEXT_CHARS_MAX]))
     )  # 4 characters are a token, mostly
     size = max(2, int(3 * tokens / dense))
-    pieces = islice(windows(output, size, size // 8), None if windows_max is None else windows_max + 1)
-    return tuple(f"request: {_fitting(asked, tokens_max - tokens)} answer: {_plain(piece)}".rstrip() for piece in pieces)
+    pieces = islice(windows(output, size, size // 8), None if max_windows is None else max_windows + 1)
+    return tuple(f"request: {_fitting(asked, max_prompt_tokens - tokens)} answer: {_plain(piece)}".rstrip() for piece in pieces)
 
 
 def _fitting(text: str, tokens: int) -> str:

@@ -24,7 +24,7 @@ from agentraft_ray.verifier.mentions import mentions
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 
-_EVIDENCE_MAX = Limits().evidence_max
+_EVIDENCE_MAX = Limits().max_evidence
 _NUMBERS = (int, float, Decimal)
 _TEXTS = (dt.date, dt.time, dt.timedelta, uuid.UUID, PurePath, Enum)
 _RELATIVE_TOLERANCE = 1e-9  # the last digits of a float depend on the order of the additions

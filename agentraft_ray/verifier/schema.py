@@ -27,7 +27,7 @@ from agentraft_ray.verifier.content import data_of, leaves, plain
 
 __all__ = ["SchemaVerifier"]
 
-_EVIDENCE_MAX = Limits().evidence_max
+_EVIDENCE_MAX = Limits().max_evidence
 _STRUCTURE_KEYS = frozenset(("properties", "required", "items", "prefixItems", "additionalProperties", "$ref", "allOf"))
 _ANNOTATIONS = frozenset(("$schema", "$id", "$defs", "$comment", "title", "description", "default", "examples"))
 _WRAPPERS = ("json_schema", "schema", "function", "input_schema", "inputSchema", "parameters", "response_schema", "responseSchema")

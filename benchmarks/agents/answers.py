@@ -125,7 +125,7 @@ class Banked:
         key = (self._served.generator, hashlib.sha256(prompt.encode()).hexdigest()[:24], sample)
         if key not in self._known:
             if key not in self._open:
-                self._open[key] = asyncio.ensure_future(self._ask(prompt, family.tokens_max))
+                self._open[key] = asyncio.ensure_future(self._ask(prompt, family.max_tokens))
             output = await self._open[key]
             if key not in self._known:
                 self._known[key] = output
@@ -134,8 +134,8 @@ class Banked:
                 self._bank.flush()
         return Answer(self._known[key], is_right(item, self._known[key]))
 
-    async def _ask(self, prompt: str, tokens_max: int) -> str:
-        shared: dict[str, Any] = {"model": self._served.model, "max_tokens": tokens_max, "temperature": self._served.temperature}
+    async def _ask(self, prompt: str, max_tokens: int) -> str:
+        shared: dict[str, Any] = {"model": self._served.model, "max_tokens": max_tokens, "temperature": self._served.temperature}
         try:
             if self._served.api == "completions":
                 found = await self._client.completions.create(prompt=prompt, stop=["\n"], **shared)

@@ -112,12 +112,12 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Family:
-    """A kind of requests. `tokens_max` = the longest answer that an agent is given room for."""
+    """A kind of requests. `max_tokens` = the longest answer that an agent is given room for."""
 
     name: str
     goal: str
     make: Callable[[Draw], Item]
-    tokens_max: int
+    max_tokens: int
     form: Form = "text"
 
     def items(self, seed: int, pool: Pool, count: int) -> list[Item]:

@@ -347,12 +347,12 @@ class _Campaign:
         with Cluster.launch(
             name="chaos", coordinators=COORDINATORS, workers=WORKERS, worker_cpus=0.5, verifiers=self.found.verifiers,
             directory=self.server.directory, num_cpus=4, log_to_driver=False,
-            lease_ttl_s=_LEASE_TTL_S, hung_s=60.0, worker_hung_s=120.0, restarts_max=1_000_000,
+            lease_ttl_s=_LEASE_TTL_S, unresponsive_timeout_s=60.0, worker_unresponsive_timeout_s=120.0, max_restarts=1_000_000,
         ) as cluster:  # fmt: skip
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()
             results = cluster.map(
-                "benchmarks.chaos.work:PIPELINE", self.runs.tasks(), at_a_time=_AT_A_TIME, verifier="benchmarks.chaos.work:JUDGE",
+                "benchmarks.chaos.work:PIPELINE", self.runs.tasks(), max_concurrency=_AT_A_TIME, verifier="benchmarks.chaos.work:JUDGE",
                 max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD,
             )  # fmt: skip
             for result in results:

@@ -138,9 +138,9 @@ def _inputs(tally: Path, flag: Path | None, spread_s: float) -> dict[str, object
     return {"tally": str(tally), "broken": "" if flag is None else str(flag), "spread_s": spread_s}
 
 
-def _mapped(cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], at_a_time: int) -> Iterator[RunResult]:
+def _mapped(cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], max_concurrency: int) -> Iterator[RunResult]:
     yield from cluster.map(
-        f"benchmarks.chaos.cascade:{pipeline}", tasks, at_a_time=at_a_time, verifier="benchmarks.chaos.cascade:JUDGE",
+        f"benchmarks.chaos.cascade:{pipeline}", tasks, max_concurrency=max_concurrency, verifier="benchmarks.chaos.cascade:JUDGE",
         max_retries=_MAX_RETRIES, failure_threshold=THRESHOLD, cooldown_seconds=COOLDOWN_S,
     )  # fmt: skip
 

@@ -129,7 +129,7 @@ def through_cluster(cluster: Any) -> Engine:
         found: Iterable[RunResult] = cluster.map(
             pipeline_of(scenario.n_steps),
             tasks,
-            at_a_time=_AT_A_TIME,
+            max_concurrency=_AT_A_TIME,
             verifier=SimulatedPanel(),
             max_retries=scenario.max_retries,
             failure_threshold=_NEVER,

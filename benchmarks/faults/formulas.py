@@ -206,7 +206,7 @@ def _block_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
             this.back + done * after.rollbacks + this.back * again.rollbacks,
         )
 
-    whole = ahead(scenario.blocks, scenario.rollbacks_max)
+    whole = ahead(scenario.blocks, scenario.max_rollbacks)
     return (
         Prediction("baseline_success", "share", scenario.right_unprotected),
         Prediction("success", "share", whole.clean),

@@ -92,7 +92,7 @@ class TrialHost:
         policies = Policies(
             verifier=_NAME,
             max_rollback_depth=scenario.max_rollback_depth if scenario.fault.upstream else 0,
-            rollbacks_max=scenario.rollbacks_max,
+            max_rollbacks=scenario.max_rollbacks,
             verifier_retry_delay_s=0.0,
         )
         self._model = model

@@ -42,7 +42,7 @@ ERROR_DIST: Mapping[ErrorType, float] = {
 
 STEPS_MAX, ATTEMPTS_MAX = 4_096, 255  # what the counters of the random draws have room for
 VERIFIERS_MAX = 16
-_ROLLBACKS_MAX = Limits().rollbacks_max
+_ROLLBACKS_MAX = Limits().max_rollbacks
 
 
 class Outcome(str, Enum):
@@ -142,7 +142,7 @@ class Scenario:
             raise InvalidConfig(f"verify_cost_ratio={self.verify_cost_ratio!r} must be a number from 0 up")
 
     @property
-    def rollbacks_max(self) -> int:
+    def max_rollbacks(self) -> int:
         """Deep rollbacks that one run may make."""
         return _ROLLBACKS_MAX if self.max_rollback_depth >= self.fault.upstream_distance else 0
 

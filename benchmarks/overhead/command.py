@@ -92,7 +92,9 @@ def _plan_against(options: argparse.Namespace) -> Iterator[Probe]:
     )
     if "load" in options.only:
         for store in options.store:
-            yield from (msgspec.structs.replace(asked, store=store, runs_at_a_time=at_a_time) for at_a_time in options.runs_at_a_time)
+            yield from (
+                msgspec.structs.replace(asked, store=store, runs_at_a_time=max_concurrency) for max_concurrency in options.runs_at_a_time
+            )
     if "plain" in options.only:
         yield msgspec.structs.replace(asked, runs_at_a_time=64, plain=True)
     if "live" in options.only:
@@ -156,11 +158,13 @@ def _plan(options: argparse.Namespace, work: str) -> Iterator[Probe]:
             "load", store, work, repetitions=repetitions, seconds=seconds, durability=durability, gc_threshold=options.gc_threshold
         )
         if "load" in options.only:
-            yield from (msgspec.structs.replace(asked, runs_at_a_time=at_a_time) for at_a_time in options.runs_at_a_time)
+            yield from (msgspec.structs.replace(asked, runs_at_a_time=max_concurrency) for max_concurrency in options.runs_at_a_time)
         if "calls" in options.only:
-            yield from (msgspec.structs.replace(asked, kind="calls", runs_at_a_time=at_a_time, steps=_CALLS) for at_a_time in (1, 64))
+            yield from (
+                msgspec.structs.replace(asked, kind="calls", runs_at_a_time=max_concurrency, steps=_CALLS) for max_concurrency in (1, 64)
+            )
         if "plain" in options.only and store == "memory":  # what a thread a step costs has nothing to do with the store
-            yield from (msgspec.structs.replace(asked, kind="plain", runs_at_a_time=at_a_time) for at_a_time in (1, 64))
+            yield from (msgspec.structs.replace(asked, kind="plain", runs_at_a_time=max_concurrency) for max_concurrency in (1, 64))
         if "storage" in options.only:
             yield msgspec.structs.replace(asked, kind="storage")
         if "live" in options.only:

@@ -274,11 +274,11 @@ class _ClosedLoop:
 
     async def warm_up(self) -> None:
         """Run a little, and find how many rounds a repetition needs to last long enough."""
-        at_a_time = self._probe.runs_at_a_time
-        self._rounds = max(1, _WARM_UP_STEPS // (at_a_time * self._probe.steps))
+        max_concurrency = self._probe.runs_at_a_time
+        self._rounds = max(1, _WARM_UP_STEPS // (max_concurrency * self._probe.steps))
         rate = (await self.repetition()).steps_per_s
-        wanted = rate * self._probe.seconds / (at_a_time * self._probe.steps)
-        self._rounds = max(1, min(math.ceil(wanted), _REPETITION_RUNS_MAX // at_a_time))
+        wanted = rate * self._probe.seconds / (max_concurrency * self._probe.steps)
+        self._rounds = max(1, min(math.ceil(wanted), _REPETITION_RUNS_MAX // max_concurrency))
 
     async def repetition(self) -> Sample:
         """Keep the runs going for as many rounds as the warm-up found."""

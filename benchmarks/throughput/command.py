@@ -93,12 +93,15 @@ def _side_by_side(
     with our_load(directory) as load:
         socket = unquote(urlsplit(EmbeddedServer(directory).url).path)
         with bare_loop(socket) as loop:
-            for at_a_time in runs:
-                _say(f"{at_a_time:,} runs at a time, beside the bare loop")
+            for max_concurrency in runs:
+                _say(f"{max_concurrency:,} runs at a time, beside the bare loop")
                 for _ in range(repetitions):
-                    ours[at_a_time] = (*ours.get(at_a_time, ()), load.repetition(at_a_time, steps, seconds=seconds))
-                    bare[at_a_time] = (*bare.get(at_a_time, ()), loop.repetition(at_a_time, steps, seconds=seconds))
-                    ahead[at_a_time] = (*ahead.get(at_a_time, ()), load.repetition(at_a_time, steps, seconds=seconds, ahead=True))
+                    ours[max_concurrency] = (*ours.get(max_concurrency, ()), load.repetition(max_concurrency, steps, seconds=seconds))
+                    bare[max_concurrency] = (*bare.get(max_concurrency, ()), loop.repetition(max_concurrency, steps, seconds=seconds))
+                    ahead[max_concurrency] = (
+                        *ahead.get(max_concurrency, ()),
+                        load.repetition(max_concurrency, steps, seconds=seconds, ahead=True),
+                    )
     return ours, bare, ahead
 
 

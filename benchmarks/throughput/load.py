@@ -98,8 +98,8 @@ class OurLoad:
         before, cpu_before, started = self.cluster.stats(), self._meter.read(), time.perf_counter()
         taken = np.empty(runs)
         pipeline = _chain(steps, pure=ahead)
-        settings: dict[str, Any] = {"verifier": RULES, "speculate_max": steps - 1 if ahead else 0}
-        for number, result in enumerate(self.cluster.map(pipeline, tasks, at_a_time=runs_at_a_time, **settings)):
+        settings: dict[str, Any] = {"verifier": RULES, "max_speculate": steps - 1 if ahead else 0}
+        for number, result in enumerate(self.cluster.map(pipeline, tasks, max_concurrency=runs_at_a_time, **settings)):
             if not result.success:
                 raise RuntimeError(f"run {result.run_id} failed under load: {result.error}")
             taken[number] = result.elapsed_ms

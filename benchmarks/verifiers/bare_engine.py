@@ -25,7 +25,7 @@ def main() -> int:
     for number in range(asked["rounds"] + 1):
         texts = asked["texts"][: None if number else _WARM_UP_TEXTS]
         began = time.perf_counter()
-        llm.classify(texts, use_tqdm=False, tokenization_kwargs={"truncation": True, "max_length": asked["tokens_max"]})
+        llm.classify(texts, use_tqdm=False, tokenization_kwargs={"truncation": True, "max_length": asked["max_prompt_tokens"]})
         took.append(time.perf_counter() - began)
     print(json.dumps(len(asked["texts"]) * asked["rounds"] / sum(took[1:])), flush=True)
     llm.llm_engine.engine_core.shutdown()

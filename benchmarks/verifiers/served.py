@@ -63,11 +63,17 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
     """Texts per second of `vllm.LLM.classify`, all handed over at once."""
     (settings,) = verifier.engines()
     options = {
-        "runner": "pooling", "convert": "classify", "max_model_len": settings.tokens_max, "dtype": settings.dtype, "seed": 0,
+        "runner": "pooling", "convert": "classify", "max_model_len": settings.max_prompt_tokens, "dtype": settings.dtype, "seed": 0,
         "enforce_eager": settings.eager, "kv_cache_memory_bytes": settings.kv_bytes, "disable_log_stats": True,
     }  # fmt: skip
-    texts = [text for case in cases for text in classifier_texts(case, settings.tokens_max)]
-    asked = {"model": str(servable_path(settings)), "texts": texts, "tokens_max": settings.tokens_max, "rounds": 2, "options": options}
+    texts = [text for case in cases for text in classifier_texts(case, settings.max_prompt_tokens)]
+    asked = {
+        "model": str(servable_path(settings)),
+        "texts": texts,
+        "max_prompt_tokens": settings.max_prompt_tokens,
+        "rounds": 2,
+        "options": options,
+    }
     done = subprocess.run(
         [sys.executable, "-m", "benchmarks.verifiers.bare_engine"],
         input=json.dumps(asked), capture_output=True, text=True, timeout=_BARE_S_MAX, cwd=ROOT, env={**_BARE_ENVIRONMENT, **os.environ},

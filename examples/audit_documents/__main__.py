@@ -92,7 +92,7 @@ async def _audit(audit: Audit, options: argparse.Namespace) -> int:
 @asynccontextmanager
 async def _coordinator(audit: Audit, options: argparse.Namespace, progress: Progress) -> AsyncIterator[Coordinator]:
     """The same pipeline with the same verifier, in one process or on a cluster."""
-    settings: dict[str, Any] = {"verifier": audit_verifier(), "on_event": progress, "on_open": "fail"}
+    settings: dict[str, Any] = {"verifier": audit_verifier(), "on_event": progress, "on_breaker_open": "fail"}
     if _is_in_process(options):
         async with wrap(audit.pipeline, store=options.store, **settings) as coordinator:
             yield coordinator

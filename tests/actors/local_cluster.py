@@ -306,7 +306,7 @@ class LocalCluster:
         self.coordinator_count: int = words.pop("coordinators", 1)
         self.limits: Limits = words.pop("limits", LIMITS)
         self.timings: Timings = words.pop("timings", QUICK)
-        self.runs_max: int = words.pop("runs_max", 20_000)
+        self.max_runs: int = words.pop("max_runs", 20_000)
         self.cluster_id: str = words.pop("cluster_id", "c1")
         workers, verifiers = words.pop("workers", 2), words.pop("verifiers", 1)
         self.worker_slots: int | None = words.pop("slots", None)
@@ -370,7 +370,7 @@ class LocalCluster:
             self.spec,
             {"": self.workers},
             self.verifiers,
-            self.runs_max,
+            self.max_runs,
             "",
             self.limits,
         )
@@ -549,7 +549,7 @@ class Client:
     def host(self, steps: Iterable[Step] | Pipeline, verifier: Verifier | None = None, **settings: Any) -> CompiledPipeline:
         """A pipeline that travels by path."""
         pipeline = steps if isinstance(steps, Pipeline) else Pipeline(self.cluster.steps(*steps))
-        words = {"on_open": "park", "limits": self.cluster.limits} | settings
+        words = {"on_breaker_open": "park", "limits": self.cluster.limits} | settings
         return load_compiled(encode(Definition(path_to(pipeline), path_to(verifier or RulesVerifier()), RunSettings(**words))))
 
     def subscriber(

@@ -189,7 +189,7 @@ async def test_a_memory_that_cannot_be_read_does_not_keep_the_actor_from_working
 
 
 async def test_a_memory_over_the_limit_keeps_at_least_what_has_opened() -> None:
-    cluster = Cluster(BreakerSettings(document_bytes_max=1, write_every_s=0.02))
+    cluster = Cluster(BreakerSettings(max_document_bytes=1, write_every_s=0.02))
     await told(cluster, report(1, *failures(2), scope="closed"))
     await trip(cluster)
     cluster.restart()
@@ -199,7 +199,7 @@ async def test_a_memory_over_the_limit_keeps_at_least_what_has_opened() -> None:
 
 
 async def test_policies_are_bounded_and_one_that_was_dropped_uses_no_generation_twice() -> None:
-    cluster = Cluster(BreakerSettings(policies_max=1))
+    cluster = Cluster(BreakerSettings(max_policies=1))
     await trip(cluster)
     await told(cluster, report(1, policy=BreakerPolicy()))
     again = await word(cluster)

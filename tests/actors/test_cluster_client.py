@@ -103,7 +103,7 @@ def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
 def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
     peer = FakeCoordinator()
     with cluster_of(peer) as cluster:
-        cluster._coordinator_clients = [client_of(peer, lost_s_max=0.01)]
+        cluster._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
         run = ClusterRun(cluster, coordinator_of(cluster), "run")
         with pytest.raises(TimeoutError):
             run.result(0.05)

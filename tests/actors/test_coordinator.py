@@ -13,9 +13,9 @@ from agentraft_ray import AheadBy, Budget, RetryPolicy, RulesVerifier, Step, Tas
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.autoscaler import Figures, Groups
 from agentraft_ray.errors import ErrorType, LogCorrupted
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import OwnerClaimed, Wait
 from agentraft_ray.runtime.forking import fork
@@ -129,7 +129,7 @@ async def test_steps_wait_for_workers_of_their_own_until_they_are_started(cluste
             await client.coordinator_clients[0].call("configure", dict(groups), cluster.verifiers)
             return True
 
-    groups = Groups(cluster.name, cluster.workers, cluster.coordinators, FakeActorFactory(), count_min=1, count_max=1, idle_s=60.0)
+    groups = Groups(cluster.name, cluster.workers, cluster.coordinators, FakeActorFactory(), count_min=1, max_count=1, idle_s=60.0)
     await until(lambda: any(pool.waiting for pool in cluster.actor(cluster.coordinators[0]).pools.values()), "b waits")
     await groups.look()
     assert (await client.result(subscriber)).success
@@ -374,7 +374,7 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
         return {}  # whoever ended the run has taken the command
 
     monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inboxes", empty)
-    assert await Ledger(client.store, limits=cluster.limits).cancel("run")
+    assert await Client(client.store, limits=cluster.limits).cancel("run")
     if look:
         await client.client_of("run").call("look", ["run"])
     assert (await client.result(subscriber)).status == "cancelled"
@@ -505,7 +505,7 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
 
 
 async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start: Start) -> None:
-    cluster = await start(runs_max=3)
+    cluster = await start(max_runs=3)
     gate = asyncio.Event()
     most = 0
 
@@ -529,7 +529,7 @@ async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start
 
 
 async def test_runs_that_wait_for_people_keep_no_others_out(start: Start) -> None:
-    cluster = await start(runs_max=2)
+    cluster = await start(max_runs=2)
     client = await cluster.client()
     asking, plain = client.host([say("draft", needs_approval=True)]), client.host([say("plain")])
     followers = [await client.submit(asking, f"asks{n}") for n in range(5)]

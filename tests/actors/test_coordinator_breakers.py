@@ -356,8 +356,8 @@ async def test_an_actor_that_cannot_be_asked_is_asked_again_later(cluster: Clust
 
 
 async def test_buffers_are_bounded_while_the_actor_is_away(cluster: Cluster) -> None:
-    policy = BreakerPolicy(failure_threshold=3, runs_min=9, scopes_max=4)
-    coordinator = FakeCoordinator(cluster, "one", policy=policy, timings=BreakerTimings(report_outcomes_max=100))
+    policy = BreakerPolicy(failure_threshold=3, runs_min=9, max_scopes=4)
+    coordinator = FakeCoordinator(cluster, "one", policy=policy, timings=BreakerTimings(max_report_outcomes=100))
     for n in range(2000):
         coordinator.end(coordinator.leave("run", scope=f"scope{n % 8}"), "success" if n % 3 else "failure")
     total, sent = 0, await coordinator.report()

@@ -179,7 +179,7 @@ async def test_who_listens_is_attached_anew_by_every_session() -> None:
 async def test_a_coordinator_that_stays_away_fails_its_runs() -> None:
     peer = FakeCoordinator()
     peer.is_gone = True
-    client, run = client_of(peer, lost_s_max=0.01), subscription("run")
+    client, run = client_of(peer, max_lost_s=0.01), subscription("run")
     client.follow(run)
     with pytest.raises(StoreUnavailable, match="resumed on another cluster"):
         await run.accepted
@@ -226,13 +226,13 @@ def coordinator_of(cluster: Cluster, definition: bytes = b"") -> ClusterCoordina
 async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end() -> None:
     peer, tasks = FakeCoordinator(), [Task("goal", id=name) for name in ("one", "two", "three")]
     peer.notifications = [Outcome("one", "succeeded")]
-    for at_a_time in (3, 2, 1):
+    for max_concurrency in (3, 2, 1):
         cluster = cluster_of(peer)
-        results = aiter(cluster.map(coordinator_of(cluster), tasks, at_a_time=at_a_time))
+        results = aiter(cluster.map(coordinator_of(cluster), tasks, max_concurrency=max_concurrency))
         async with asyncio.timeout(WAIT_S):
             assert (await anext(results)).status == "succeeded"
             cluster.close()
-            if at_a_time == len(tasks):
+            if max_concurrency == len(tasks):
                 assert [result.status async for result in results] == ["waiting"] * 2
             else:
                 with pytest.raises(StoreUnavailable, match="closed"):

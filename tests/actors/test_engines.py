@@ -253,7 +253,7 @@ async def test_engines_are_started_once_and_waited_for() -> None:
 async def test_an_actor_is_asked_often_enough_to_be_heard_before_its_time_is_up() -> None:
     operations = ActorOperations(EngineState(""), EngineState("vllm-test-cpu"))
     await deployed(operations).make([SETTINGS])
-    assert max(operations.waits) < SETTINGS.start_s / 10
+    assert max(operations.waits) < SETTINGS.startup_timeout_s / 10
 
 
 async def test_an_engine_that_cannot_start_is_refused_and_stopped() -> None:
@@ -266,7 +266,7 @@ async def test_an_engine_that_cannot_start_is_refused_and_stopped() -> None:
 @pytest.mark.parametrize(("says", "why"), [(None, "may lack the CPUs or GPUs"), (EngineState(""), "is still loading")])
 async def test_an_engine_that_does_not_come_in_time_says_what_it_lacks(says: EngineState | None, why: str) -> None:
     with pytest.raises(InvalidConfig, match=why):
-        await deployed(ActorOperations(says)).make([EngineSettings(model="/models/judge", start_s=0.05)])
+        await deployed(ActorOperations(says)).make([EngineSettings(model="/models/judge", startup_timeout_s=0.05)])
 
 
 async def test_an_engine_that_a_verifier_turns_out_to_ask_is_started() -> None:

@@ -106,7 +106,7 @@ async def started(step: Step, workers: list[str]) -> None:
 
 
 def groups_of(office: Office, clock: Clock) -> Groups:
-    return Groups("d", ["plain"], ["d/coordinator/0", "d/coordinator/1"], office, count_min=1, count_max=3, idle_s=IDLE_S, clock=clock)
+    return Groups("d", ["plain"], ["d/coordinator/0", "d/coordinator/1"], office, count_min=1, max_count=3, idle_s=IDLE_S, clock=clock)
 
 
 STEP = Step("train", lambda ctx: 1, num_gpus=1)
@@ -125,7 +125,7 @@ async def made(office: Office, clock: Clock) -> tuple[Groups, str]:
 async def test_workers_are_started_for_steps_that_wait_though_no_program_has_wrapped_their_pipeline() -> None:
     office = Office()
     group = names.group_of(None, 1, None, None)
-    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, count_max=1, idle_s=IDLE_S)
+    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=1, idle_s=IDLE_S)
     office.waiting |= {group: 2, "": 5}
     await groups.look()
     assert office.told == {"": ["plain"], group: ["d/worker/GPU=1/0"]}
@@ -250,8 +250,8 @@ async def test_a_group_that_has_started_is_made_known_though_the_next_one_does_n
     assert len(office.told) == 2
 
 
-@pytest.mark.parametrize("count_max", [1, 3])
-async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(count_max: int) -> None:
+@pytest.mark.parametrize("max_count", [1, 3])
+async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_round(max_count: int) -> None:
     office = Office()
     rounds = 0
 
@@ -261,7 +261,7 @@ async def test_coordinators_that_could_not_be_reached_are_notified_in_the_next_r
         if rounds > 3:
             raise asyncio.CancelledError
 
-    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, count_max=count_max, idle_s=IDLE_S, sleep=sleep)
+    groups = Groups("d", ["plain"], ["d/coordinator/0"], office, count_min=1, max_count=max_count, idle_s=IDLE_S, sleep=sleep)
     office.refusals = 2
     with pytest.raises(AgentRaftError, match="the store is away"):
         await groups.make([STEP], started)
@@ -293,7 +293,7 @@ async def test_whether_all_coordinators_have_heard_is_known(monkeypatch: pytest.
                 raise PeerLost("it is away", peer=self.name)
 
     monkeypatch.setattr(ray_calls, "RayPeer", Coordinator)
-    settings = settings_of(name="d", coordinators=2, workers=1, control_here=False, metrics=False)
+    settings = settings_of(name="d", coordinators=2, workers=1, colocate_control_plane=False, metrics=False)
     deployed = Deployment(settings, coordinator_settings(settings))
     assert not await deployed.tell({})
     lost.clear()

@@ -147,9 +147,9 @@ async def test_folds_are_kept_within_bounds() -> None:
     store, of, now = CountingStore(), compiled(steps(2_000)), [0.0]
     for k in range(5):
         await finished(store, of, f"r{k}")
-    few = LoggedRuns(lambda: store, NoCipher(), runs_max=2)
-    small = LoggedRuns(lambda: store, NoCipher(), bytes_max=100_000)
-    young = LoggedRuns(lambda: store, NoCipher(), age_s_max=10, clock=lambda: now[0])
+    few = LoggedRuns(lambda: store, NoCipher(), max_runs=2)
+    small = LoggedRuns(lambda: store, NoCipher(), max_bytes=100_000)
+    young = LoggedRuns(lambda: store, NoCipher(), max_age_s=10, clock=lambda: now[0])
     for k in range(5):
         now[0] += 6
         for runs in (few, small, young):
@@ -202,7 +202,7 @@ async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | 
         return ctx.outputs["a"][0], ctx.task.goal
 
     names = {"f": looks, "g": sync}
-    of = compiled([*steps(size)[:5], *(Step(name, fn) for name, fn in names.items())], limits=Limits(inline_bytes_max=2_000))
+    of = compiled([*steps(size)[:5], *(Step(name, fn) for name, fn in names.items())], limits=Limits(max_inline_bytes=2_000))
     await finished(store, of, encryption_key=key, limits=of.limits)
     async with at_work(of, store, encryption_key=key) as client:
         reply = await client.ask(client.work(5, task=None, parents=((4, None),)))

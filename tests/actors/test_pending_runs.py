@@ -258,7 +258,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
 
 def by_value(*steps: Step) -> CompiledPipeline:
     """A pipeline that only those know to whom a program brings it."""
-    return load_compiled(encode(definition_of(Pipeline(list(steps)), None, RunSettings(on_open="park", limits=LIMITS))))
+    return load_compiled(encode(definition_of(Pipeline(list(steps)), None, RunSettings(on_breaker_open="park", limits=LIMITS))))
 
 
 async def test_who_follows_a_run_brings_its_pipeline_to_a_coordinator_that_was_restarted(cluster: LocalCluster) -> None:

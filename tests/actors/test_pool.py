@@ -206,7 +206,7 @@ async def test_a_peer_that_cannot_do_what_others_can_is_named_and_left_alone_for
     cut_off, other = Scripted("cut off"), Scripted("other")
     cut_off.on_work = lambda one: Returning(one.ticket, "no store")
     other.on_work = lambda one: returned(one.ticket, b"")
-    async with pooled(cut_off, other, rest_s=0.01, rest_s_max=0.5) as (pool, seen):
+    async with pooled(cut_off, other, rest_s=0.01, max_rest_s=0.5) as (pool, seen):
         ticket, until_s = 0, time.monotonic() + 0.6
         while time.monotonic() < until_s:
             ticket += 1
@@ -322,7 +322,7 @@ async def test_a_peer_that_stood_still_ends_what_others_do_by_now_before_it_gets
 async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
-        pool.credits_max = 1
+        pool.max_credits = 1
         pool.send(work(1))
         pool.send(work(2))
         await until(lambda: peer.got == [1], "there is room for one")
@@ -339,7 +339,7 @@ async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
 async def test_what_is_open_at_a_peer_is_fetched_though_the_request_after_it_was_held_back() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
-        pool.credits_max = 2
+        pool.max_credits = 2
         for ticket in (1, 2, 3):
             pool.send(work(ticket))
         await until(lambda: peer.got == [1, 2], "there is no room for the third one")

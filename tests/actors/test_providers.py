@@ -25,8 +25,8 @@ from tests.actors.local_cluster import LIMITS, QUICK, until
 
 pytestmark = pytest.mark.server
 
-PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, concurrency_max=4, grace_s=0.2, busy_retry_s=0.1)
-WAITS = replace(LIMITS, verifier_faults_max=1_000, verifier_park_retry_s=3600.0)
+PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_concurrency=4, grace_s=0.2, busy_retry_s=0.1)
+WAITS = replace(LIMITS, max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
 
 
 @pytest.fixture
@@ -111,7 +111,7 @@ async def test_a_run_is_given_back_when_short_waits_have_no_end(start: Start, ti
     cluster = await start(limits=replace(LIMITS, verifier_hold_s=0.0, verifier_timeout_s=0.5))
     client = await cluster.client()
     async with asyncio.timeout(10):
-        result = await client.run(client.host([draft()], limited, outage_s=0.5), "run", until_waiting=True)
+        result = await client.run(client.host([draft()], limited, outage_timeout_s=0.5), "run", until_waiting=True)
     assert result.status == status
 
 
@@ -129,7 +129,7 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     for n in range(20):
         assert (await client.run(well, f"well{n}")).success
     # As many as two verifiers had under way when the fourth failed, and later a probe at a time.
-    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.concurrency_max + 3
+    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_concurrency + 3
     is_down[0] = False
     for run in waiting:
         result = await client.result(run)
@@ -159,11 +159,11 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, m
     quick = client.host([draft()], judged_by(model, "quick"))
     local = client.host([draft()], CallableVerifier(check, name="local"))
     stuck = [await client.submit(slow, f"slow{n}") for n in range(30)]
-    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.concurrency_max, "the limiter is full")
+    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.max_concurrency, "the limiter is full")
     for n in range(10):
         assert (await client.run(quick, f"quick{n}")).success
         assert (await client.run(local, f"local{n}")).success
-    assert models(model)["slow"] == PROVIDER_LIMITS.concurrency_max
+    assert models(model)["slow"] == PROVIDER_LIMITS.max_concurrency
     gate.set()
     for run in stuck:
         assert (await client.result(run)).success

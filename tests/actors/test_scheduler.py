@@ -64,7 +64,7 @@ class Hosted(HostedPipeline):
         self, verifier: Verifier | None = None, names: str = "a", budget: Budget | None = None, steps: Sequence[Step] = ()
     ) -> None:
         pipeline = Pipeline(list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
-        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_open="park", budget=budget)))
+        super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_breaker_open="park", budget=budget)))
         self.groups = ("",) * len(pipeline)
         self.breakers = Breakers()
 
@@ -168,12 +168,12 @@ def test_the_costs_of_parallel_steps_are_booked_if_one_of_them_fails_the_run(out
 def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -> None:
     asked = []
 
-    class Undecided(RulesVerifier):
+    class OnUndecided(RulesVerifier):
         def verify_now(self, request: VerifyInput) -> Any:
             asked.append(request.output)
 
     judges = Requests()
-    scheduler, live = with_outputs(Hosted(Undecided()), judges, "Done.")
+    scheduler, live = with_outputs(Hosted(OnUndecided()), judges, "Done.")
     scheduler.advance()
     assert (asked, len(judges.sent), live.state.committed) == (["Done."], 1, 0)
 

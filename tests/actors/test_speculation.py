@@ -59,7 +59,7 @@ async def small(request: VerifyInput) -> VerificationResult:
 
 async def test_many_steps_take_one_message_one_round_of_verdicts_and_one_append(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    compiled = client.host(counting(cluster), CallableVerifier(small), speculate_max=7)
+    compiled = client.host(counting(cluster), CallableVerifier(small), max_speculate=7)
     assert (await client.run(compiled, "warm")).output == STEPS
     before_it = cluster.calls.copy()
     assert (await client.run(compiled, "run")).output == STEPS
@@ -70,7 +70,7 @@ async def test_many_steps_take_one_message_one_round_of_verdicts_and_one_append(
 
 async def test_rules_judge_speculative_work_without_a_message(cluster: LocalCluster) -> None:
     client = await cluster.client()
-    compiled = client.host(counting(cluster), speculate_max=STEPS)
+    compiled = client.host(counting(cluster), max_speculate=STEPS)
     assert (await client.run(compiled, "run", listens=True)).output == STEPS
     assert not cluster.calls[VERIFIER, "exchange"]
     committed = [event.step_index for event in client.events["run"] if event.type.value == "step_committed"]
@@ -83,7 +83,7 @@ async def test_what_was_built_on_a_rejected_output_is_made_anew(cluster: LocalCl
         return before(ctx) + (50 if ctx.step_name == "add[5]" and not ctx.is_retry else 1)
 
     client = await cluster.client()
-    compiled = client.host(counting(cluster, step), CallableVerifier(small), speculate_max=9)
+    compiled = client.host(counting(cluster, step), CallableVerifier(small), max_speculate=9)
     assert (await client.run(compiled, "run")).output == STEPS
     rejected = [record for record, _ in await cluster.records("run") if isinstance(record, AttemptRejected)]
     assert [record.certificate.step for record in rejected] == [5]
@@ -96,7 +96,7 @@ async def test_votes_are_held_by_one_worker(cluster: LocalCluster) -> None:
         return before(ctx) + (2 if ctx.step_name == "add[6]" and ctx.sample == 0 else 1)
 
     client = await cluster.client()
-    compiled = client.host(counting(cluster, step, samples=AheadBy(2, samples_max=8)), speculate_max=STEPS)
+    compiled = client.host(counting(cluster, step, samples=AheadBy(2, max_samples=8)), max_speculate=STEPS)
     assert (await client.run(compiled, "run")).output == STEPS
     assert cluster.tally.count("add[6]") == 4
     assert len(cluster.tally.ran) == 2 * STEPS + 2
@@ -106,7 +106,7 @@ async def test_votes_are_held_by_one_worker(cluster: LocalCluster) -> None:
 async def test_a_worker_that_dies_in_speculation_loses_only_what_was_not_committed(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
-    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), max_speculate=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.kill(WORKER)
     held.gate.set()
@@ -118,7 +118,7 @@ async def test_a_worker_that_dies_in_speculation_loses_only_what_was_not_committ
 
 async def test_a_coordinator_that_dies_while_steps_speculate_is_followed_by_one_that_runs_them_again(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(12)
-    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), max_speculate=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.kill(COORDINATOR)
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively again")
@@ -130,7 +130,7 @@ async def test_a_coordinator_that_dies_while_steps_speculate_is_followed_by_one_
 async def test_a_coordinator_that_was_replaced_while_steps_speculated_has_them_stopped(start: Start) -> None:
     cluster = await start(workers=1)
     client, held = await cluster.client(), Held(12)
-    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), max_speculate=7), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     cluster.replaced(COORDINATOR)  # the old one continues as a zombie
     await until(lambda: cluster.tally.count(held.name) == 2, "it runs speculatively for the new one")
@@ -151,7 +151,7 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
         return await small(request)
 
     client = await cluster.client()
-    subscriber = await client.submit(client.host(counting(cluster), CallableVerifier(slow), speculate_max=7), "run")
+    subscriber = await client.submit(client.host(counting(cluster), CallableVerifier(slow), max_speculate=7), "run")
     await until(lambda: asked == 8, "all verdicts are asked for at once")
     cluster.kill(VERIFIER)
     gate.set()
@@ -162,7 +162,7 @@ async def test_a_verifier_that_dies_is_asked_again(cluster: LocalCluster) -> Non
 
 async def test_cancelling_stops_speculative_work(cluster: LocalCluster) -> None:
     client, held = await cluster.client(), Held(5)
-    subscriber = await client.submit(client.host(counting(cluster, held), speculate_max=STEPS), "run")
+    subscriber = await client.submit(client.host(counting(cluster, held), max_speculate=STEPS), "run")
     await until(lambda: cluster.tally.count(held.name) == 1, "it runs speculatively")
     await client.cancel("run")
     assert (await client.result(subscriber)).status == "cancelled"

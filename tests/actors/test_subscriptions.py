@@ -55,7 +55,7 @@ async def test_one_question_of_a_client_waits_at_a_time() -> None:
 
 async def test_a_silent_client_is_forgotten_and_finds_itself_in_another_session() -> None:
     now = {"s": 0.0}
-    subscriptions = Subscriptions("incarnation", hold_s=0.01, silent_s_max=60, clock=lambda: now["s"])
+    subscriptions = Subscriptions("incarnation", hold_s=0.01, max_silent_s=60, clock=lambda: now["s"])
     session = subscriptions.welcome("a")
     now["s"] = 59.0
     subscriptions.welcome("b")

@@ -13,7 +13,9 @@ from agentraft_ray.actors.rpc.messages import Pong
 from agentraft_ray.actors.supervisor import Child, ChildSpec, Create, Drain, Kill, RestartLedger, Seen, Supervisor, SupervisorEvent, decide
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-SPEC = ChildSpec("w", "worker", restarts_max=2, period_s=60.0, hung_s=10.0, start_s=30.0, overdue_threads_max=4, drain_s=20.0)
+SPEC = ChildSpec(
+    "w", "worker", max_restarts=2, period_s=60.0, unresponsive_timeout_s=10.0, startup_timeout_s=30.0, max_overdue_threads=4, drain_s=20.0
+)
 ALIVE = Child(0.0, answered_at_s=100.0, incarnation="a")
 
 
@@ -91,16 +93,16 @@ def test_a_child_with_overdue_threads_finishes_what_it_has_and_is_replaced_witho
     assert after.ledger.times_s == ()
 
 
-@given(times=st.lists(st.floats(0, 1000), max_size=40).map(sorted), restarts_max=st.integers(0, 5), period_s=st.floats(0.1, 200))
+@given(times=st.lists(st.floats(0, 1000), max_size=40).map(sorted), max_restarts=st.integers(0, 5), period_s=st.floats(0.1, 200))
 def test_the_ledger_is_exceeded_exactly_when_more_restarts_lie_in_one_period(
-    times: list[float], restarts_max: int, period_s: float
+    times: list[float], max_restarts: int, period_s: float
 ) -> None:
     ledger = RestartLedger()
     for index, now_s in enumerate(times):
-        ledger = ledger.add(now_s, period_s, restarts_max)
+        ledger = ledger.add(now_s, period_s, max_restarts)
         recent = [one for one in times[: index + 1] if now_s - period_s <= one]
-        assert ledger.is_exceeded(now_s, period_s, restarts_max) == (len(recent) > restarts_max)
-        assert len(ledger.times_s) <= restarts_max + 1
+        assert ledger.is_exceeded(now_s, period_s, max_restarts) == (len(recent) > max_restarts)
+        assert len(ledger.times_s) <= max_restarts + 1
 
 
 _SEEN = st.one_of(
@@ -123,12 +125,12 @@ def test_whatever_is_seen_restarts_stay_within_the_intensity(looks: list[tuple[S
                 since_stop.append(now_s)
         if was_stopped:
             since_stop.clear()
-        assert sum(now_s - SPEC.period_s <= one for one in since_stop) <= SPEC.restarts_max
+        assert sum(now_s - SPEC.period_s <= one for one in since_stop) <= SPEC.max_restarts
         if child.stopped_until_s is not None:
             assert child.stopped_until_s - now_s <= SPEC.back_off_max_s
 
 
-@pytest.mark.parametrize("bad", [{"restarts_max": -1}, {"hung_s": 0.0}, {"back_off_max_s": 1.0}])
+@pytest.mark.parametrize("bad", [{"max_restarts": -1}, {"unresponsive_timeout_s": 0.0}, {"back_off_max_s": 1.0}])
 def test_a_spec_refuses_numbers_that_mean_nothing(bad: dict[str, float]) -> None:
     with pytest.raises(InvalidConfig, match=next(iter(bad))):
         ChildSpec("w", "worker", **bad)  # type: ignore[arg-type]

@@ -199,12 +199,12 @@ async def test_a_tier_above_gives_the_second_opinion() -> None:
 # --- what lies in the store --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("inline_bytes_max", [100, 100_000], ids=["blobs", "inline"])
-async def test_suspects_tasks_and_ancestors_are_read_from_the_store(inline_bytes_max: int) -> None:
+@pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
+async def test_suspects_tasks_and_ancestors_are_read_from_the_store(max_inline_bytes: int) -> None:
     async def looks(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning=f"{request.output[:6]} {request.task.goal} {[output[:6] for _, output in request.history]}")
 
-    store, limits = InMemoryCheckpointStore(), Limits(inline_bytes_max=inline_bytes_max)
+    store, limits = InMemoryCheckpointStore(), Limits(max_inline_bytes=max_inline_bytes)
     here = await client(By(looks), store)
     assert (
         await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier(), limits=limits).run(Task("its goal", id="run"))
@@ -215,7 +215,7 @@ async def test_suspects_tasks_and_ancestors_are_read_from_the_store(inline_bytes
     payload = Payload(digest(data), len(data), None)
     suspect = here.judge(step=1, output=payload, position=position, task=None, parents=((0, None),))
     assert verdict(await here.ask(suspect)).reasoning == "second its goal ['first ']"
-    if inline_bytes_max == 100:
+    if max_inline_bytes == 100:
         proposed = here.judge(step=1, output=payload, parents=((0, encode_output("first as it came")),))
         assert verdict(await here.ask(proposed)).reasoning == "second the goal ['first ']"
     lost = here.judge(step=1, output=Payload(digest(b"?"), 1, None))

@@ -106,7 +106,7 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
 
     gate = Gate()
     of = compiled([Step("outer", outer, after=()), Step("inner", inner, after=()), Step("gate", gate.step, after=())])
-    async with at_work(of, slots=1, step_threads_max=1, hold_s=0.05) as client:
+    async with at_work(of, slots=1, max_step_threads=1, hold_s=0.05) as client:
         first, second = client.work(0), client.work(1)
         await client.exchange(first, second)
         assert output(await client.reply(first.ticket)) == "through"
@@ -284,7 +284,7 @@ async def test_async_and_sync_steps_are_timed_out() -> None:
 
 
 async def test_a_sync_step_waits_for_a_thread_on_nobodys_time() -> None:
-    async with at_work(compiled([Step("a", lambda ctx: time.sleep(0.1))]), step_threads_max=1) as client:
+    async with at_work(compiled([Step("a", lambda ctx: time.sleep(0.1))]), max_step_threads=1) as client:
         requests = [client.work(timeout_s=0.19) for _ in range(3)]
         await client.exchange(*requests)
         assert [output(await client.reply(request.ticket)) for request in requests] == [None] * 3
@@ -378,7 +378,7 @@ async def test_outputs_that_cannot_be_stored_are_values() -> None:
     async def typed(ctx: StepContext) -> Any:
         return {"bad": object()} if ctx.attempt else "x" * 2_000
 
-    async with at_work(compiled([Step("a", typed)]), payload_bytes_max=1_000) as client:
+    async with at_work(compiled([Step("a", typed)]), max_payload_bytes=1_000) as client:
         large, odd = await client.ask(client.work()), await client.ask(client.work(attempt=1))
         assert isinstance(large, StepRaised)
         assert isinstance(odd, StepRaised)

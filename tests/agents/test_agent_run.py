@@ -333,7 +333,7 @@ async def test_result_that_is_too_large_fails_the_step_at_once() -> None:
 
     async def download() -> str:
         downloads.append(1)
-        return "x" * (Limits().payload_bytes_max + 1)
+        return "x" * (Limits().max_payload_bytes + 1)
 
     result = await run_step(pydantic_ai(Agent(scripted([], [("download", {})]), tools=[download])))
     assert "the result of 'download' must be at most" in str(result.error)

@@ -37,7 +37,7 @@ async def shipped(scenario: Scenario, says: Says, layer: Layer) -> Outcome:
              else (lambda ctx, one=one: one.run(case, ctx.outputs)), max_errors=0)
         for one in scenario.steps
     ]  # fmt: skip
-    async with wrap(Pipeline(steps), verifier=panel, store="memory", on_open="fail") as coordinator:
+    async with wrap(Pipeline(steps), verifier=panel, store="memory", on_breaker_open="fail") as coordinator:
         result = await coordinator.run(Task("try"))
     if not result.success:
         return Outcome.CAUGHT_FAILURE

@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 
 from agentraft_ray import Event, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.settings import made
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.limits import Limits
 from agentraft_ray.runtime.compiled_pipeline import RunSettings, plan_of_pipeline
 from agentraft_ray.runtime.run_log import RunLogs, task_record
@@ -45,17 +45,17 @@ def main() -> None:
 
 async def _serve(runs: int, records_per_s: float) -> None:
     store = InMemoryCheckpointStore(limits=_LIMITS)
-    ledger = Ledger(store, limits=_LIMITS)
+    client = Client(store, limits=_LIMITS)
     await _admit(store, runs)
     settings = made(ServeSettings, requests_per_s=100_000, requests_burst=100_000)
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        yield Services(ledger, ReadOnlyHost(), settings)
+        yield Services(client, ReadOnlyHost(), settings)
 
     async with serving(settings, opening) as address:
         print(address.link, flush=True)
-        await _move(store, ledger, records_per_s)
+        await _move(store, client, records_per_s)
 
 
 async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
@@ -67,12 +67,12 @@ async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
         await store.admit(run_id, digest, stored, state.head)
 
 
-async def _move(store: InMemoryCheckpointStore, ledger: Ledger, records_per_s: float) -> None:
+async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: float) -> None:
     """Run after run, as many as write so many records a second."""
 
     def note(event: Event) -> None:
         if event.position >= 0:
-            ledger.change_feed.moved(event.run_id)
+            client.change_feed.moved(event.run_id)
 
     async with (
         wrap(moving, verifier=RulesVerifier(), store=store, limits=_LIMITS, on_event=note) as coordinator,

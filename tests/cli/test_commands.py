@@ -244,7 +244,7 @@ def test_script_pipeline_without_import_path_must_be_named(agentraft: Agentraft,
     script = "from agentraft_ray import *; from more import gated; wrap(Pipeline(gated.block, name='own'), store='embedded', {})"
     script += ".run_sync(Task('g', id='{}'))"
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
-    for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "speculate_max=2"), ("moved", "max_retries=7")):
+    for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "max_speculate=2"), ("moved", "max_retries=7")):
         subprocess.run([sys.executable, "-c", script.format(options, run_id)], cwd=project, env=settings, check=True)
     assert "[serve.pipelines]" in agentraft("resume", "scripted", code=1).err
     agentraft("cancel", "moved")
@@ -276,7 +276,7 @@ def test_a_file_of_tasks_runs_many_and_continues_where_it_was_stopped(agentraft:
     lines = [json.dumps({"goal": f"memo {number}"}) for number in range(12)]
     named = json.dumps({"goal": "one\u2028line\x85", "id": "named-1"}, ensure_ascii=False)
     (project / "tasks.jsonl").write_text("\n".join([*lines, "", named]))
-    said = agentraft("run", "memo", "--tasks", "tasks.jsonl", "--at-a-time", "4")
+    said = agentraft("run", "memo", "--tasks", "tasks.jsonl", "--concurrency", "4")
     assert said.out == "13 runs, 13 succeeded\n"
     assert "13/13 runs" in said.err
     document = agentraft("run", "memo", "--tasks", "tasks.jsonl", "--json", "--quiet").document
@@ -306,7 +306,7 @@ def test_a_run_that_cannot_be_begun_or_resumed_stops_no_other(agentraft: Agentra
     agentraft("run", "memo", "--goal", "one", "--id", "taken", "--quiet")
     lines = [{"goal": "one", "id": "free-1"}, {"goal": "another", "id": "taken"}, {"goal": "one", "id": "free-2"}]
     (project / "mixed.jsonl").write_text("\n".join(map(json.dumps, lines)))
-    said = agentraft("run", "memo", "--tasks", "mixed.jsonl", "--at-a-time", "1", "--quiet", code=1)
+    said = agentraft("run", "memo", "--tasks", "mixed.jsonl", "--concurrency", "1", "--quiet", code=1)
     assert said.out.startswith("3 runs, 2 succeeded\n")
     assert re.search(r"taken +failed +RunIdConflict: run 'taken' was admitted before", said.out)
     resumed = agentraft("resume", "free-1", "nowhere", "free-2", "--json", code=1).document
@@ -507,7 +507,7 @@ def test_the_doctor_finds_what_is_well_and_what_is_not(agentraft: Agentraft) -> 
 
 
 def test_the_bench_measures_this_store(agentraft: Agentraft) -> None:
-    figures = agentraft("bench", "--runs", "4", "--steps", "2", "--at-a-time", "2", "--json").document
+    figures = agentraft("bench", "--runs", "4", "--steps", "2", "--concurrency", "2", "--json").document
     assert figures["loads"][0]["steps"] == 8
     assert figures["loads"][0]["steps_per_s"] > 0
     assert agentraft("ls", "--prefix", "agentraft-bench", "--json").document["runs"] == []

@@ -142,7 +142,7 @@ def test_an_engine_that_breaks_or_hangs_ends_whatever_its_threads_do(step: str, 
 
 def test_an_engine_that_does_not_start_in_time_is_ended(vllm: Callable[[str], Path]) -> None:
     told = vllm(LOADING)
-    engine = EngineProcess(EngineSettings(model="/models/judge", start_s=0.01))
+    engine = EngineProcess(EngineSettings(model="/models/judge", startup_timeout_s=0.01))
     fault = asyncio.run(scored(engine))
     assert "did not start within 0.01 s" in fault.message
     until(lambda: is_gone(engine.pid), "it is ended")

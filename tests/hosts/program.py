@@ -24,15 +24,15 @@ def _long(task: Task) -> Task:
     return Task(task.goal, {**task.inputs, "more": "x" * 20_000}, task.id)
 
 
-def main(at_a_time: int, cpus: int) -> None:
+def main(max_concurrency: int, cpus: int) -> None:
     ray.init(address="auto", logging_level="warning")
     while ray.cluster_resources().get("CPU", 0) < cpus:  # nodes join one after the other
         time.sleep(0.1)
     runs = Runs(TALLY, lambda _number: None, 0, "hosts")
     with Cluster.auto() as cluster:
         results = cluster.map(
-            "benchmarks.chaos.work:PIPELINE", map(_long, runs.tasks()), at_a_time=at_a_time, verifier="benchmarks.chaos.work:JUDGE",
-            max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD,
+            "benchmarks.chaos.work:PIPELINE", map(_long, runs.tasks()), max_concurrency=max_concurrency,
+            verifier="benchmarks.chaos.work:JUDGE", max_retries=MAX_RETRIES, failure_threshold=FAILURE_THRESHOLD,
         )  # fmt: skip
         for result in results:
             runs.take(result)

@@ -38,11 +38,11 @@ class Steps:
         provider: str = "openai",
         limits: Limits = QUICK,
         provider_limits: ProviderLimits | None = None,
-        outage_s: float = 900.0,
+        outage_timeout_s: float = 900.0,
     ) -> Coordinator:
         tiers = TieredVerifier(l2=verifier(server, provider, limits=provider_limits))
         self.store = InMemoryCheckpointStore()
-        return wrap(self.pipeline, verifier=tiers, store=self.store, limits=limits, outage_s=outage_s)
+        return wrap(self.pipeline, verifier=tiers, store=self.store, limits=limits, outage_timeout_s=outage_timeout_s)
 
     async def records(self, run_id: str) -> list[object]:
         return [decode_record(stored) for stored in await self.store.read(run_id)]
@@ -102,7 +102,7 @@ async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: 
     steps = Steps()
     limits = Limits(verifier_hold_s=0.0)
     async with asyncio.timeout(20):
-        result = await steps.coordinator(server, limits=limits, outage_s=0.1).run(Task("t", id="run"))
+        result = await steps.coordinator(server, limits=limits, outage_timeout_s=0.1).run(Task("t", id="run"))
     assert (result.status, result.error_kind) == ("waiting", "VerifierUnavailable")
     assert result.resume_at is not None
     assert (steps.ran, len(server.asked) > 1) == ([0], True)
@@ -172,7 +172,7 @@ async def test_high_never_passes_unverified(server: ModelServer, what: str, on_f
     for criticality, passes in ((Criticality.HIGH, False), (Criticality.MEDIUM, may_pass)):
         steps = Steps(criticality)
         tiers = TieredVerifier(l2=verifier(server, "openai", limits=limits), on_fault=on_fault)  # type: ignore[arg-type]
-        result = await wrap(steps.pipeline, verifier=tiers, store="memory", limits=QUICK, outage_s=0).run(Task("t"))
+        result = await wrap(steps.pipeline, verifier=tiers, store="memory", limits=QUICK, outage_timeout_s=0).run(Task("t"))
         assert result.success is passes
         assert steps.ran == [0]
         assert result.rollbacks == 0
@@ -185,8 +185,8 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_co
     guard_process(guard)
     is_down = [True]
     server.script = lambda asked: Reply(status=500) if asked.provider == "openai" and is_down[0] else Reply(verdict=PASS)
-    provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, concurrency_max=1)
-    limits = Limits(verifier_retry_delay_s=0.001, verifier_faults_max=1_000)
+    provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, max_concurrency=1)
+    limits = Limits(verifier_retry_delay_s=0.001, max_verifier_faults=1_000)
     down = Steps()
     endpoint = verifier(server, "openai")._config.endpoint
     async with (

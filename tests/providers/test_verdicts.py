@@ -226,7 +226,7 @@ async def test_a_server_that_knows_nothing_ends_after_a_bounded_number_of_tries(
     server.script = lambda asked: Reply(status=400, message=f"I do not know {' '.join(said)}")
     verdict = await LLMVerifier.openai(base_url=server.base_url("openai"), model="small").verify(request())
     assert verdict.kind is VerdictKind.FAULT
-    assert len(server.asked) <= ProviderConfig("openai", "m").limits.adaptations_max + 1
+    assert len(server.asked) <= ProviderConfig("openai", "m").limits.max_adaptations + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)

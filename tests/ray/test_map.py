@@ -33,7 +33,7 @@ async def test_map_is_an_async_loop_as_well(cluster: Cluster) -> None:
         for number in range(40):
             yield Task(f"task {number}")
 
-    outputs = [result.output async for result in cluster.map(QUICKSTART, tasks(), at_a_time=7)]
+    outputs = [result.output async for result in cluster.map(QUICKSTART, tasks(), max_concurrency=7)]
     assert len(outputs) == 40
     assert [result.success async for result in cluster.map(QUICKSTART, [Task("one"), Task("two")])] == [True, True]
     with pytest.raises(InvalidConfig, match="async for"):
@@ -68,7 +68,7 @@ def test_tasks_are_taken_as_others_end(cluster: Cluster) -> None:
             yield Task(f"task {number}")
 
     seen = 0
-    for _ in cluster.map(QUICKSTART, tasks(), at_a_time=5):
+    for _ in cluster.map(QUICKSTART, tasks(), max_concurrency=5):
         seen += 1
         assert made <= seen + 5
     assert (seen, made) == (30, 30)
@@ -119,7 +119,7 @@ def invoices(name: str, *amounts: int, **inputs: str) -> list[Task]:
 def test_a_batch_ends_when_all_that_is_left_waits_for_people(cluster: Cluster) -> None:
     told: list[Progress] = []
     tasks = invoices("left", 2_000, 10, 3_000, 20)
-    results = list(cluster.map(**payments("left"), tasks=tasks, at_a_time=1, progress=told.append))
+    results = list(cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=told.append))
     assert [result.status for result in results] == ["succeeded", "succeeded", "waiting", "waiting"], (
         "who waits comes last and keeps no room"
     )

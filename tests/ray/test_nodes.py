@@ -89,7 +89,7 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
 ) -> None:
     add_node(resources={"seat": 3})
     with Cluster.launch(
-        name="scaled", directory=short_directory, workers=1, worker_cpus=0.1, group_workers_max=3, group_idle_s=1.0
+        name="scaled", directory=short_directory, workers=1, worker_cpus=0.1, max_group_workers=3, group_idle_s=1.0
     ) as cluster:
         results = list(cluster.map(LINGERING, [Task(f"task {number}") for number in range(18)]))
         assert len({result.output for result in results}) == 3
@@ -101,7 +101,7 @@ def test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does(
 
 def test_resources_that_no_node_has_are_refused_with_what_is_missing(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     pipeline = Pipeline([Step("fly", lambda ctx: "up", resources={"wings": 2})])
-    monkeypatch.setitem(cluster._deployed._settings.__dict__, "start_s", 1.0)  # how long it waits for such a node
+    monkeypatch.setitem(cluster._deployed._settings.__dict__, "startup_timeout_s", 1.0)  # how long it waits for such a node
     monkeypatch.setattr(deployment, "_CALL_S", 0.5)  # and for each answer of the worker that never starts
     for _ in range(2):
         with pytest.raises(InvalidConfig, match="no worker for step 'fly': it asks for wings 2, which no node .* has; add one"):
@@ -141,7 +141,9 @@ def test_a_verifier_finds_a_place_where_workers_fill_the_nodes_and_a_worker_with
     others = ray.remote(Others).options(num_cpus=free, scheduling_strategy=NodeAffinitySchedulingStrategy(head, soft=False)).remote()
     ray.get(others.__ray_ready__.remote())
     node = add_node(num_cpus=1)
-    with Cluster.launch(name="full", directory=short_directory, workers=1, worker_cpus=0.5, verifier_cpus=0.5, start_s=60) as cluster:
+    with Cluster.launch(
+        name="full", directory=short_directory, workers=1, worker_cpus=0.5, verifier_cpus=0.5, startup_timeout_s=60
+    ) as cluster:
         nodes.remove_node(node)
         deadline = time.monotonic() + 60
         while "full/worker//0 has waited 5 s for a node with 0.5 CPU free and does not run" not in caplog.text:

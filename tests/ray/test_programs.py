@@ -72,9 +72,9 @@ class Busy:
             assert pipe is not None
             pipe.close()
 
-    def wait_until_gone(self, within_s: float, of: bytes = b"") -> None:
+    def wait_until_gone(self, timeout_s: float, of: bytes = b"") -> None:
         """Until nothing is left of it: its Ray, its actors; `of` = only processes with this in their command line."""
-        deadline = time.monotonic() + within_s
+        deadline = time.monotonic() + timeout_s
         while left := [line for pid in self.said[0]["pids"] if not has_ended(pid) and of in (line := command_line(pid))]:
             assert time.monotonic() < deadline, left
             time.sleep(0.05)

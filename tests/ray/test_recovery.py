@@ -32,7 +32,7 @@ def hardy(nodes: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clus
 
     place = tempfile.mkdtemp(prefix="ark", dir="/tmp")
     with Cluster.launch(
-        name="hardy", directory=place, workers=2, worker_cpus=0.25, verifiers=1, coordinators=2, lease_ttl_s=3.0, restarts_max=50
+        name="hardy", directory=place, workers=2, worker_cpus=0.25, verifiers=1, coordinators=2, lease_ttl_s=3.0, max_restarts=50
     ) as found:
         yield found
     shutil.rmtree(place, ignore_errors=True)
@@ -52,10 +52,10 @@ class Mapping(threading.Thread):
     def run(self) -> None:
         self.results.extend(self.cluster.map(COUNT_20, self.tasks))
 
-    def wait_for_steps(self, count: int, within_s: float = 150.0) -> None:
-        deadline = time.monotonic() + within_s
+    def wait_for_steps(self, count: int, timeout_s: float = 150.0) -> None:
+        deadline = time.monotonic() + timeout_s
         while len(executions(self.tally)) < count:
-            assert time.monotonic() < deadline, f"{len(executions(self.tally))} steps in {within_s} s"
+            assert time.monotonic() < deadline, f"{len(executions(self.tally))} steps in {timeout_s} s"
             time.sleep(0.02)
 
 
@@ -178,8 +178,8 @@ def server_of(cluster: Cluster) -> int:
     return found[0]
 
 
-def eventually(holds: Callable[[], bool], within_s: float = 150.0) -> None:
-    deadline = time.monotonic() + within_s
+def eventually(holds: Callable[[], bool], timeout_s: float = 150.0) -> None:
+    deadline = time.monotonic() + timeout_s
     while not holds():
         assert time.monotonic() < deadline, "it never came to be"
         time.sleep(0.05)

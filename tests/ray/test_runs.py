@@ -282,9 +282,9 @@ async def test_the_cluster_works_inside_a_running_loop_of_the_caller(cluster: Cl
     assert [result.output for result in results] == [{"n": 3}] * 20
 
 
-async def eventually(holds, within_s: float = 150.0) -> None:
+async def eventually(holds, timeout_s: float = 150.0) -> None:
     """Wait until `holds()`, which may block."""
-    deadline = time.monotonic() + within_s
+    deadline = time.monotonic() + timeout_s
     while not await asyncio.to_thread(holds):
         assert time.monotonic() < deadline, "it never came to be"
         await asyncio.sleep(0.05)

@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from agentraft_ray import wrap
+from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.serve.cluster_host import ClusterHost
 from agentraft_ray.serve.server import serving
 from agentraft_ray.serve.services import Services
@@ -25,19 +25,19 @@ pytestmark = pytest.mark.ray
 async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) -> None:
     settings, store, run_id = ServeSettings(), cluster.new_store(), f"served-{through}"
     await store.open()
-    ledger = Ledger(store, cluster.cipher)
-    host = ClusterHost(cluster, ledger, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)})
+    client = Client(store, cluster.cipher)
+    host = ClusterHost(cluster, client, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)})
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         try:
-            yield Services(ledger, host, settings)
+            yield Services(client, host, settings)
         finally:
-            await ledger.close()
+            await client.close()
             await store.close()
 
     async def until(status: str) -> None:
-        while (await ledger.summary(run_id)).status != status:
+        while (await client.summary(run_id)).status != status:
             await asyncio.sleep(0.05)
 
     async with (
@@ -50,4 +50,4 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
         response = await client.post(f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer", json={"answer": "yes"})
         assert response.status_code == 202, response.text
         await until("succeeded")
-        assert (await ledger.output(run_id, "delegate")).value == "yes"
+        assert (await client.output(run_id, "delegate")).value == "yes"

@@ -52,7 +52,7 @@ class Plan:
     runs: int = 1_000
     twice_share: float = 0.05
     vanish_share: float = 0.1
-    at_a_time: int = 32
+    max_concurrency: int = 32
     events_max: int = 3
     seed: int = 1
 
@@ -84,7 +84,7 @@ async def send_all(url: str, client: httpx.AsyncClient, plan: Plan, accepted: Ca
     again = rng.sample(keys, int(plan.runs * plan.twice_share))
     todo = [(key, rng.random() < plan.vanish_share) for key in (*keys, *again)]
     rng.shuffle(todo)
-    sent, room = Sent(), asyncio.Semaphore(plan.at_a_time)
+    sent, room = Sent(), asyncio.Semaphore(plan.max_concurrency)
     told = set[str]()
 
     async def one(key: str, vanishes: bool) -> None:

@@ -24,8 +24,8 @@ from agentraft_ray import (
     VerificationResult,
     VerifyInput,
 )
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import load_reference
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.serve.auth import Approval, new_token
 from agentraft_ray.serve.server import Address, serving
 from agentraft_ray.serve.services import Host, LocalHost, ReadOnlyHost, Services
@@ -202,18 +202,18 @@ async def served(
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        ledger = Ledger(kept, limits=LIMITS)
-        ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.02
+        client = Client(kept, limits=LIMITS)
+        client.change_feed._update_s = client.change_feed._scan_s = 0.02
         offers = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
-        host: Host = LocalHost(ledger, offers, runs_max=chosen.runs_max, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()
+        host: Host = LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()
         await host.open()
-        services = Services(ledger, host, chosen)
+        services = Services(client, host, chosen)
         made.append(services)
         try:
             yield services
         finally:
             await host.close()
-            await ledger.close()
+            await client.close()
 
     async with serving(chosen, opening) as address:
         with_token = {"Authorization": f"Bearer {token or address.token}"}

@@ -21,16 +21,16 @@ from tests.serve.api_clients import PIPELINE, STEPS, TALLY, Followed, Plan, Sent
 
 pytestmark = [pytest.mark.slow, pytest.mark.server]
 
-PLAN = Plan(runs=60, at_a_time=16)
+PLAN = Plan(runs=60, max_concurrency=16)
 _STOP_S = 60.0
 
 
 async def test_every_accepted_run_happens_once_and_no_event_is_missed_or_doubled(tmp_path: Path) -> None:
-    limits = httpx.Limits(max_connections=4 * PLAN.at_a_time)
+    limits = httpx.Limits(max_connections=4 * PLAN.max_concurrency)
     with _served(tmp_path) as (url, token):
         headers = {"Authorization": f"Bearer {token}"}
         async with httpx.AsyncClient(base_url=url, headers=headers, timeout=120, limits=limits) as client:
-            room = asyncio.Semaphore(PLAN.at_a_time)
+            room = asyncio.Semaphore(PLAN.max_concurrency)
 
             async def one(run_id: str) -> Followed:
                 async with room:

@@ -27,11 +27,11 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import load_reference
 from agentraft_ray.cluster.settings import made
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.auth import Approval, Approvers, approve, new_token, read_tokens
@@ -58,12 +58,12 @@ def test_pipelines_that_a_log_cannot_tell_apart_are_not_served_together() -> Non
         "patient": load_reference(f"{HERE}:memo", settings=RunSettings(failure_threshold=9)),
     }
     with pytest.raises(InvalidConfig, match="'careful' and 'patient' have the same steps"):
-        LocalHost(Ledger(InMemoryCheckpointStore()), offers)
+        LocalHost(Client(InMemoryCheckpointStore()), offers)
 
 
 def test_a_pipeline_that_needs_processes_of_its_own_is_not_served_from_one() -> None:
     with pytest.raises(InvalidConfig, match="isolate= needs worker processes"):
-        LocalHost(Ledger(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
+        LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
 
 
 # --- runs --------------------------------------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ async def test_the_same_request_again_makes_no_second_run_and_another_one_under_
         assert [one.status_code for one in own] == [201, 200]
         await server.status("mine", "succeeded")
         assert len((await server.client.get("/v1/runs")).json()["runs"]) == 2
-        await server.services.ledger.prune()
+        await server.services.client.prune()
         gone = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g", "run_id": "mine"})
         assert "succeeded" in refused(gone, 410, "run-expired")
 
@@ -237,7 +237,7 @@ async def test_an_output_that_nobody_was_asked_about_is_approved_after_the_run_h
     store = InMemoryCheckpointStore(limits=LIMITS)
     unsure = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "unsure")
     async with served(store, drives=False) as server:
-        coordinator = wrap(Pipeline([Step("say", lambda ctx: "hello")]), store=store, verifier=unsure, undecided="fail", limits=LIMITS)
+        coordinator = wrap(Pipeline([Step("say", lambda ctx: "hello")]), store=store, verifier=unsure, on_undecided="fail", limits=LIMITS)
         assert (await coordinator.run(Task("t", id="r"))).status == "failed"
         [wait] = (await server.client.get("/v1/runs/r")).json()["waits"]
         answer = await server.client.post("/v1/runs/r/approve", json={"step": "say", "digest": wait["digest"]})
@@ -247,11 +247,11 @@ async def test_an_output_that_nobody_was_asked_about_is_approved_after_the_run_h
 
 async def test_decisions_under_one_key_are_taken_once() -> None:
     async with served(drives=False) as server:
-        await wrap(memo, store=server.services.ledger.store, limits=LIMITS).run(Task("t", id="r"))  # type: ignore[arg-type]
+        await wrap(memo, store=server.services.client.store, limits=LIMITS).run(Task("t", id="r"))  # type: ignore[arg-type]
         key = {"Idempotency-Key": "d1"}
         for _ in range(3):
             assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"}, headers=key)).status_code == 202
-        assert len(await server.services.ledger.store.inbox("r")) == 1
+        assert len(await server.services.client.store.inbox("r")) == 1
 
 
 async def test_runs_with_ids_that_are_parts_of_paths_are_managed_like_others() -> None:
@@ -310,9 +310,9 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
     "settings",
     [
         {},
-        {"on_open": "park", "max_retries": 1, "keep_rejected": True},
-        {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "speculate_max": 4, "max_rollback_depth": 0},
-        {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, rollbacks_max=3, inline_bytes_max=1_000))},
+        {"on_breaker_open": "park", "max_retries": 1, "keep_rejected": True},
+        {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "max_speculate": 4, "max_rollback_depth": 0},
+        {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3, max_inline_bytes=1_000))},
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],
 )
@@ -397,7 +397,7 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server() 
 
 
 async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room() -> None:
-    async with served(streams_max=1, heartbeat_s=0.05) as server:
+    async with served(max_streams=1, heartbeat_s=0.05) as server:
         await server.submit("memo", run_id="r")
         async with server.client.stream("GET", "/v1/runs/r/events") as answer:
             lines = answer.aiter_lines()  # kept: with it goes the connection
@@ -411,7 +411,7 @@ async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room() -
 
 
 async def test_one_client_cannot_take_all_streams() -> None:
-    async with served(tokens=TOKENS, token=BOSS, streams_max=7) as server, AsyncExitStack() as streams:
+    async with served(tokens=TOKENS, token=BOSS, max_streams=7) as server, AsyncExitStack() as streams:
         taken = 0
         while (answer := await streams.enter_async_context(server.client.stream("GET", "/v1/changes"))).status_code == 200:
             taken += 1
@@ -609,19 +609,19 @@ async def test_the_output_that_is_approved_is_the_one_that_the_rule_was_asked_ab
     """However long the rule thinks, and whatever happens to the run meanwhile."""
     store = InMemoryCheckpointStore()
     pay = Step("pay", lambda ctx: 10 ** (1 + 5 * ctx.attempt), needs_approval=True, approve_before=asked_to_run)
-    coordinator, ledger = wrap(Pipeline([pay]), store=store), Ledger(store)
+    coordinator, client = wrap(Pipeline([pay]), store=store), Client(store)
 
     class SmallSums(Approvers):
         async def needed(self, approval: Approval) -> int:
             assert approval.output in {None, 10}
-            await (ledger.approve if asked_to_run else ledger.deny)("r", "pay", by="ann")
+            await (client.approve if asked_to_run else client.deny)("r", "pay", by="ann")
             assert (await coordinator.resume("r")).status == "waiting"
             return 1
 
     assert (await coordinator.run(Task("pay them", id="r"))).status == "waiting"
     wanted = "" if asked_to_run else digest(encode_output(10**6)).hex()
     with pytest.raises(AgentRaftError, match="another output"):
-        await approve(ledger, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id="")
+        await approve(client, SmallSums(1), "r", "pay", by="ann", note="", digest=wanted, command_id="")
     assert (await coordinator.resume("r")).status == "waiting"
 
 
@@ -669,7 +669,7 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
     async with served(calibrations=(tmp_path / "calibration.json",)) as server:
         pipeline = Pipeline([Step("say", lambda ctx: "made up" if not ctx.is_retry else "plain")], name="judged")
         judge = LLMVerifier(complete_fn=model, calibration=calibration)
-        await wrap(pipeline, verifier=judge, store=server.services.ledger.store, limits=LIMITS).run(Task("g"))  # type: ignore[arg-type]
+        await wrap(pipeline, verifier=judge, store=server.services.client.store, limits=LIMITS).run(Task("g"))  # type: ignore[arg-type]
         [score] = (await server.client.get("/v1/verifiers")).json()
     assert (score["judged"], score["by_class"], score["calibration"]) == (2, {"HALLUCINATION": 1}, calibration.version)
     assert (score["recall"]["rate"], score["recall"]["cases"]) == (0.5, 4)
@@ -684,7 +684,7 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
 
 
 async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused() -> None:
-    async with served(body_bytes_max=1_000, body_s=1.0) as server:
+    async with served(max_body_bytes=1_000, body_s=1.0) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
         assert "1,000 bytes" in refused(await server.client.post("/v1/runs", json=big), 413, "too-large")
 
@@ -709,7 +709,7 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused() ->
         assert [one.status_code for one in answers] == [200, 200, 200, 429, 429]
         refused(answers[3], 429, "too-many")
         assert int(answers[3].headers["retry-after"]) > 100
-    async with served(runs_max=1) as server:
+    async with served(max_runs=1) as server:
         await server.submit("memo", run_id="r")
         answer = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"})
         assert "submit again" in refused(answer, 503, "store-unavailable")

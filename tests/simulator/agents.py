@@ -61,7 +61,7 @@ class Agents:
         """Return the step's entries in the order in which they end. They are the same in every attempt."""
         rng = Random(f"{self.world.seed} {run} {command.step}")
         log = self.world.checkers.logs[run]
-        people = ("question",) if log.plan.policies.undecided == "ask" else ()
+        people = ("question",) if log.plan.policies.on_undecided == "ask" else ()
         others = ("run",) if self.have_children and "." not in run else ()  # children start no runs
         kinds = ("call",) if log.spec(command.step).ahead_by else ("call", "call", "effect", *people, *others)
         acts = []

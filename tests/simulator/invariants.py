@@ -137,9 +137,9 @@ def rollback_is_whole(log: LogModel, record: Record, tally: Tally) -> str | None
     depth = log.distance(record.accuser, record.suspect)
     if record.accuser not in log.accusers or not depth:
         return f"step {record.accuser} accuses {record.suspect} without a bad attempt or without depending on it"
-    if depth > policies.max_rollback_depth or log.rollbacks >= policies.rollbacks_max or not policies.rollback_on_failure:
+    if depth > policies.max_rollback_depth or log.rollbacks >= policies.max_rollbacks or not policies.rollback_on_failure:
         return (
-            f"rollback {log.rollbacks + 1} goes {depth} steps back; allowed are {policies.rollbacks_max} of {policies.max_rollback_depth}"
+            f"rollback {log.rollbacks + 1} goes {depth} steps back; allowed are {policies.max_rollbacks} of {policies.max_rollback_depth}"
         )
     return _suspect_was_judged(log, record.certificate, record.suspect, ("reject",), tally)
 
@@ -352,7 +352,7 @@ def speculates_near_what_is_open(log: LogModel, new: Execution, tally: Tally) ->
     """A speculative step is allowed to be one, is not far from what is open, and builds on what the step before it has just made."""
     if not new.depth:
         return
-    step, at_most = new.step, log.plan.policies.speculate_max
+    step, at_most = new.step, log.plan.policies.max_speculate
     if new.depth > at_most:
         yield f"step {step} runs {new.depth} steps ahead of a commit, allowed are {at_most}"
     if step in log.commits:
@@ -395,11 +395,11 @@ def repeats_have_an_end(log: LogModel, new: Execution, tally: Tally) -> Iterator
         roots = sum(not one.depth and one.sample == 0 and one.step != new.step for one in mine)
         if again >= roots:
             yield f"step {new.step} runs speculatively for the {again + 1}th time under one owner, which has asked for {roots} steps"
-    elif again > policies.worker_losses_max:
+    elif again > policies.max_worker_losses:
         yield f"step {new.step}: sample {new.sample} of attempt {new.attempt} begins for the {again + 1}th time under one owner"
-    if new.sample >= max(1, spec.samples_max) + away:
-        yield f"step {new.step}: sample {new.sample} begins of at most {spec.samples_max}"
-    if log.claims > policies.claims_max:
+    if new.sample >= max(1, spec.max_samples) + away:
+        yield f"step {new.step}: sample {new.sample} begins of at most {spec.max_samples}"
+    if log.claims > policies.max_claims:
         yield f"the run goes on after {log.claims} claims without progress"
 
 

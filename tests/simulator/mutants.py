@@ -423,7 +423,7 @@ def speculates_on_any_step(_: Any) -> Any:
 def runs_further(next_: Any) -> Any:
     def further(run: Run, attempt: Attempt) -> int | None:
         policies = run.policies
-        run.policies = msgspec.structs.replace(policies, speculate_max=policies.speculate_max + 2 if policies.speculate_max else 0)
+        run.policies = msgspec.structs.replace(policies, max_speculate=policies.max_speculate + 2 if policies.max_speculate else 0)
         found: int | None = next_(run, attempt)
         run.policies = policies
         return found

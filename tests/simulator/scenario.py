@@ -90,7 +90,7 @@ def _draw_step(rng: Random, name: str, parents: tuple[int, ...]) -> StepSpec:
         needs_approval=_draw_approval(rng),
         approve_before=rng.random() < 0.08,
         ahead_by=ahead_by,
-        samples_max=ahead_by * 4,
+        max_samples=ahead_by * 4,
     )
 
 
@@ -111,17 +111,17 @@ def _draw_policies(rng: Random) -> Policies:
         max_delay_s=4.0,
         rollback_on_failure=rng.random() < 0.85,
         max_rollback_depth=rng.choice((0, 1, 2, 4, 4, 4)),
-        rollbacks_max=rng.randint(1, 4),
-        back_when_exhausted=rng.random() < 0.5,
-        on_open="park" if rng.random() < 0.75 else "fail",
+        max_rollbacks=rng.randint(1, 4),
+        rollback_on_exhaustion=rng.random() < 0.5,
+        on_breaker_open="park" if rng.random() < 0.75 else "fail",
         breaker=rng.random() < 0.5,
         budget=_draw_budget(rng) if rng.random() < 0.4 else None,
-        claims_max=rng.choice((3, 3, 6)),
-        verifier_faults_max=rng.choice((1, 2, 3)),
+        max_claims=rng.choice((3, 3, 6)),
+        max_verifier_faults=rng.choice((1, 2, 3)),
         verifier_timeout_s=rng.choice((6.0, 15.0)),
-        inline_bytes_max=rng.choice((20, 65_536)),
-        speculate_max=rng.choice((0, 1, 3, 5)),
-        undecided="ask" if rng.random() < 0.9 else "fail",
+        max_inline_bytes=rng.choice((20, 65_536)),
+        max_speculate=rng.choice((0, 1, 3, 5)),
+        on_undecided="ask" if rng.random() < 0.9 else "fail",
     )
 
 

@@ -450,7 +450,7 @@ class SpeculativeWorker:
                     answers[world.services.work(new)] += 1
             judged = len(self.began)
             lead = _lead(answers)
-            wanted = min(more - lead, spec.samples_max - judged) if self.plan.policies.budget is None else 0
+            wanted = min(more - lead, spec.max_samples - judged) if self.plan.policies.budget is None else 0
             if lead >= more or wanted <= 0:
                 break
             self._draw(wanted)

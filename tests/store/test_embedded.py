@@ -393,13 +393,13 @@ def test_a_server_whose_object_was_forgotten_is_stopped_when_the_process_ends(ho
 
 
 def test_a_stopped_server_is_not_started_twice(home: Path) -> None:
-    server = EmbeddedServer(home, start_s=0.3)
+    server = EmbeddedServer(home, startup_timeout_s=0.3)
     server.ensure()
     pid = pid_of(server)
     os.kill(pid, signal.SIGSTOP)
     try:
         with pytest.raises(StoreUnavailable, match="runs but does not serve"):
-            EmbeddedServer(home, start_s=0.3).ensure()
+            EmbeddedServer(home, startup_timeout_s=0.3).ensure()
         assert server.pid == pid
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -407,7 +407,7 @@ def test_a_stopped_server_is_not_started_twice(home: Path) -> None:
 
 
 def test_a_server_that_hangs_is_stopped_all_the_same(home: Path) -> None:
-    server = EmbeddedServer(home, start_s=0.3)
+    server = EmbeddedServer(home, startup_timeout_s=0.3)
     server.ensure()
     pid = pid_of(server)
     os.kill(pid, signal.SIGSTOP)

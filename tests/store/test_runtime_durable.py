@@ -22,9 +22,9 @@ from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.client import Client
 from agentraft_ray.errors import RunNotFound
 from agentraft_ray.identity import digest, digest_of_parts
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.runtime.definitions import document_name
 from tests.store.servers import TestServer, running
 
@@ -101,7 +101,7 @@ async def test_the_embedded_store_needs_nothing_but_a_directory(tmp_path: Path, 
 
 
 async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server_behind(tmp_path: Path) -> None:
-    limits = Limits(result_steps_max=1)  # the steps of a longer run are read from its log when they are used
+    limits = Limits(max_result_steps=1)  # the steps of a longer run are read from its log when they are used
     async with wrap(chain([]), store=tmp_path / "home", limits=limits) as coordinator:
         result = await coordinator.run(Task("t"))
     server = EmbeddedServer(tmp_path / "home")
@@ -158,13 +158,13 @@ async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: T
     store = RedisCheckpointStore(own_server.url, limits=QUICK)
     async with wrap(pipeline, store=store, limits=QUICK, encryption_key=KEY) as first:
         assert (await first.run(Task(SECRET, more, id="r"))).waiting_for == (f"approval:{SECRET}",)
-        ledger = Ledger(store, EncryptingCipher(KEY), QUICK)
-        await ledger.deny("r", SECRET, by=SECRET, note=SECRET)
+        client = Client(store, EncryptingCipher(KEY), QUICK)
+        await client.deny("r", SECRET, by=SECRET, note=SECRET)
         assert (await first.resume("r")).status == "waiting"
         await first.approve("r", SECRET)
         assert (await first.resume("r")).success
         await store.save(Checkpoint("by-hand", 0, SECRET, SECRET, 1))
-        plan = await ledger.logs.admitted_plan("r")
+        plan = await client.logs.admitted_plan("r")
         await store.put_document(document_name(plan.fingerprint), SECRET.encode())
     stored = b"".join(path.read_bytes() for path in own_server.directory.rglob("*") if path.is_file())
     assert b"agentraft:" in stored
@@ -521,7 +521,7 @@ async def test_outputs_that_left_memory_are_read_back_from_the_server(server: Te
         return in_a_thread(ctx)
 
     pipeline = Pipeline([Step(name, in_a_thread if name in "ac" else on_the_loop) for name in "abcd"])
-    async with coordinator(server, pipeline, limits=Limits(cached_outputs_bytes_max=1), encryption_key=KEY) as one:
+    async with coordinator(server, pipeline, limits=Limits(max_cached_outputs_bytes=1), encryption_key=KEY) as one:
         assert (await one.run(Task("t"))).output == ["d", "a", "b", "c"]
 
 

@@ -144,7 +144,7 @@ async def test_parents_and_results_are_read_without_blocking_the_loop(server: Te
 
     store = LoopNeverBlocks(server.url)
     pipeline = Pipeline([Step(name, work) for name in "abc"])
-    limits = Limits(cached_outputs_bytes_max=0)
+    limits = Limits(max_cached_outputs_bytes=0)
     async with wrap(pipeline, store=store, verifier=Reads(), encryption_key=key, limits=limits) as one:
         result = await one.run(Task("t", id="r"))
         assert result.success, result.error

@@ -45,7 +45,7 @@ class TestRedisStore(StoreConformance):
 
 @pytest.fixture
 async def store(server: TestServer) -> AsyncIterator[RedisCheckpointStore]:
-    made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5, inbox_max=4))
+    made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5, max_inbox=4))
     await made.open()
     yield made
     await made.close()
@@ -165,7 +165,7 @@ class Twins:
 @settings(max_examples=30)
 def test_the_script_and_the_table_give_the_same_answers(server: TestServer, steps: list[dict[str, Any]]) -> None:
     async def run() -> None:
-        limits = Limits(inbox_max=2)
+        limits = Limits(max_inbox=2)
         real = RedisCheckpointStore(server.url, limits=limits)
         twins = Twins(real, InMemoryCheckpointStore(limits=limits))
         for run in ("r0", "r1"):
@@ -455,7 +455,7 @@ async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointSt
 
 
 async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alone(server: TestServer) -> None:
-    store = RedisCheckpointStore(server.url, limits=Limits(queued_appends_max=10, batch_runs_max=4, batch_bytes_max=300))
+    store = RedisCheckpointStore(server.url, limits=Limits(max_queued_appends=10, max_batch_runs=4, max_batch_bytes=300))
     pens = await asyncio.gather(*(admitted(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])
     answers = await asyncio.gather(*(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts))

@@ -46,7 +46,7 @@ def test_a_small_model_learns_what_was_labelled_and_can_be_served(base: Path, tm
 
     cases = [LabelledCase.of(output(number), "NONE" if number % 2 else "FORMAT", step_goal="the number") for number in range(80)]
     write_cases(tmp_path / "cases.jsonl", cases)
-    words = ["--model", str(base), "--epochs", "12", "--learning-rate", "0.01", "--rank", "4", "--tokens-max", "256"]
+    words = ["--model", str(base), "--epochs", "12", "--learning-rate", "0.01", "--rank", "4", "--max-prompt-tokens", "256"]
     assert main(["train", str(tmp_path / "cases.jsonl"), "--out", str(tmp_path / "judge"), *words]) == 0
     assert "recall" in capsys.readouterr().out
     verifier = VLLMVerifier(tmp_path / "judge")  # which looks at all files

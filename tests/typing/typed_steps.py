@@ -40,7 +40,7 @@ async def async_step(ctx: StepContext) -> None:
     assert_type(await ctx.once("f", mail, "ann", keyed=True), int)
     assert_type(await ctx.once("g", refund, kwargs={"total": 1}, keyed=True), float)
     assert_type(await ctx.ask("Why?"), str)
-    assert_type(await ctx.ask("Pay?", options=("yes", "no"), default="no", within_s=60), str)
+    assert_type(await ctx.ask("Pay?", options=("yes", "no"), default="no", timeout_s=60), str)
     assert_type(await ctx.ask("Which?", schema=Invoice), Invoice)
     assert_type(await ctx.ask("Which?", schema=list[int]), list[int])
     await ctx.ask("Which?", schema=Literal["a", "b"])

@@ -225,13 +225,13 @@ def waits_for_the_breaker() -> ScriptedRun:
 
 
 def waits_for_a_verifier() -> ScriptedRun:
-    run = ScriptedRun(Policies(verifier="v1", verifier_faults_max=1), only=None)
+    run = ScriptedRun(Policies(verifier="v1", max_verifier_faults=1), only=None)
     run.returns("one").answers(VerificationResult.fault("down", verifier="v1")).claim()
     return run.passes()
 
 
 def votes() -> ScriptedRun:
-    run = ScriptedRun(only=StepSpec("only", (), ahead_by=2, samples_max=6))
+    run = ScriptedRun(only=StepSpec("only", (), ahead_by=2, max_samples=6))
     return run.returns("a").returns("b").raises("malformed").returns("a").returns("a").passes()
 
 
@@ -244,7 +244,7 @@ def books_what_comes_late() -> ScriptedRun:
 
 def speculates() -> ScriptedRun:
     budget = BudgetSpec(attempts=20, tokens=200, reserve=(10, 0.0, 0.0))
-    policies = Policies(verifier="v1", speculate_max=2, budget=budget)
+    policies = Policies(verifier="v1", max_speculate=2, budget=budget)
     run = ScriptedRun(policies, **{name: StepSpec(name, (k - 1,) if k else (), ahead=k > 0) for k, name in enumerate("abcde")})
     run.speculates("one", "two", "three?", tokens=7).judges(True, True, False)  # commits two steps and throws the third away
     run.speculates("three", "four", tokens=7, spent=3).judges(True, True)  # the worker broke at the last one

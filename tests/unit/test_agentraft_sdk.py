@@ -193,7 +193,7 @@ def test_wrap_has_the_sdks_keywords_and_defaults() -> None:
     wanted = "verifier store max_retries failure_threshold cooldown_seconds rollback_on_failure on_event config"
     assert set(wanted.split()) <= set(_required(wrap))
     assert isinstance(wrap(Pipeline([Step("a", lambda ctx: 1)])), Coordinator)
-    assert set("durability on_open budget require_model max_rollback_depth".split()) <= set(_required(wrap))
+    assert set("durability on_breaker_open budget require_model max_rollback_depth".split()) <= set(_required(wrap))
 
 
 def test_wrap_takes_the_settings_of_its_readme() -> None:
@@ -233,7 +233,7 @@ def test_a_breaker_keyword_beside_a_configured_breaker_keeps_its_other_setting()
     given = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
     config = AgentRaftConfig(verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), breaker=given, retry=RetryPolicy(max_retries=9))
     pipeline = Pipeline([Step("a", lambda ctx: f"try {ctx.attempt}")])
-    opened = wrap(pipeline, config=config, failure_threshold=4, on_open="fail").run_sync(Task("t"))
+    opened = wrap(pipeline, config=config, failure_threshold=4, on_breaker_open="fail").run_sync(Task("t"))
     assert opened.error is not None
     assert opened.error.startswith("CircuitBreakerOpen")
     assert opened.steps[0].attempts == 4
@@ -247,7 +247,7 @@ def test_settings_that_cannot_be_are_refused_and_none_is_ignored() -> None:
         {"failure_threshold": 0},
         {"cooldown_seconds": -1},
         {"max_rollback_depth": -1},
-        {"on_open": "explode"},
+        {"on_breaker_open": "explode"},
         {"store": "nowhere"},
         {"durability": "fsync", "store": "memory"},
         {"durability": "fsync", "store": InMemoryCheckpointStore()},
@@ -368,7 +368,9 @@ async def test_run_or_raise_gives_the_output_or_the_error_with_its_fields() -> N
     breaker = CircuitBreaker(failure_threshold=1)
     breaker.record_failure()
     with pytest.raises(CircuitBreakerOpen):
-        await wrap(Pipeline([Step("a", lambda ctx: 1)]), config=AgentRaftConfig(breaker=breaker), on_open="fail").run_or_raise(Task("t"))
+        await wrap(Pipeline([Step("a", lambda ctx: 1)]), config=AgentRaftConfig(breaker=breaker), on_breaker_open="fail").run_or_raise(
+            Task("t")
+        )
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "ö", "x" * 129, "a/b", "{a}"])

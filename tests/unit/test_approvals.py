@@ -373,7 +373,7 @@ async def test_a_run_that_waits_for_its_delay_or_a_breaker_is_cancelled_at_once(
         coordinator = wrap(
             Pipeline([Step("a", lambda ctx: ctx.attempt)]),
             config=config,
-            on_open="park",
+            on_breaker_open="park",
             limits=QUICK,
             on_event=lambda event, failed=failed: failed.set() if event.type is EventType.STEP_FAILED else None,
         )

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray.ledger import Ledger
+from agentraft_ray.client import Client
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.records import RunParked
 from agentraft_ray.runtime.run_log import append_entry
@@ -21,7 +21,7 @@ class Gated:
     def __init__(self) -> None:
         self.calls: list[tuple[str, str]] = []
         self.store = InMemoryCheckpointStore(limits=QUICK)
-        self.ledger = Ledger(self.store, limits=QUICK)
+        self.client = Client(self.store, limits=QUICK)
         pipeline = Pipeline([Step("draft", self.step), Step("publish", self.step, needs_approval=True)])
         self.coordinator = wrap(pipeline, store=self.store, limits=QUICK)
         self.other = wrap(pipeline, store=self.store, limits=QUICK)
@@ -32,7 +32,7 @@ class Gated:
 
     async def park(self, run_id: str, reason: str) -> None:
         """Suspend a run as an owner does that has gone since."""
-        logs = self.ledger.logs
+        logs = self.client.logs
         await logs.claim(run_id, "gone", await logs.meta(run_id), 0)
         machine = RunMachine(await logs.fold(run_id))
         machine.persist(RunParked((reason,), 0.0))
@@ -41,7 +41,7 @@ class Gated:
         await self.store.append(append_entry(run_id, ready, logs.cipher))
 
     async def waiting(self, run_id: str) -> None:
-        while (await self.ledger.summary(run_id)).status != "waiting":
+        while (await self.client.summary(run_id)).status != "waiting":
             await asyncio.sleep(0.005)
 
 
@@ -62,7 +62,7 @@ async def test_runs_that_wait_are_asked_about_together_and_each_continues_when_i
         while not asked or asked[-1] < len(handles):
             await asyncio.sleep(0.005)
         for handle in handles:
-            await gated.ledger.approve(handle.run_id, "publish")
+            await gated.client.approve(handle.run_id, "publish")
         assert all([(await handle.result()).success for handle in handles])
     assert len(gated.calls) == 2 * len(handles)
     assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -74,13 +74,13 @@ async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> Non
         first, second = await coordinator.submit(Task("t", id="r")), await coordinator.submit(Task("t", id="r"))
         assert (first.created, second.created) == (True, False)
         await gated.waiting("r")
-        await gated.ledger.approve("r", "publish")
+        await gated.client.approve("r", "publish")
         await coordinator.look("r")
         assert (await first.result()).success
         assert (await second.result()).success
         assert not await coordinator.look("r")
     assert gated.calls == [("r", "draft"), ("r", "publish")]
-    assert (await gated.ledger.audit("r")).owners == 2
+    assert (await gated.client.audit("r")).owners == 2
 
 
 async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_has_come() -> None:
@@ -93,7 +93,7 @@ async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_
             await asyncio.sleep(0.005)
         assert (await gated.store.read("r"))[: len(before)] == before
         await gated.waiting("r")
-        await gated.ledger.approve("r", "publish")
+        await gated.client.approve("r", "publish")
         assert (await handle.result()).success
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
@@ -117,7 +117,7 @@ async def test_a_run_that_a_person_has_to_look_at_is_recovered_without_continuin
         await asked.wait()
         assert await gated.store.read("r") == before
         assert (await coordinator.resume("r")).waiting_for == ("approval:publish",)
-        await gated.ledger.approve("r", "publish")
+        await gated.client.approve("r", "publish")
         assert (await handle.result()).success
 
 
@@ -128,7 +128,7 @@ async def test_a_run_that_a_person_has_resumed_by_hand_and_left_is_resumed() -> 
         await gated.park("r", "poisoned:claimed 4 times without progress")
         await other.recover("r")
         await gated.park("r", "drained")
-        while (await gated.ledger.summary("r")).waiting_for != ("approval:publish",):
+        while (await gated.client.summary("r")).waiting_for != ("approval:publish",):
             await asyncio.sleep(0.005)
 
 

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray.ledger.subscriptions import undecided
+from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.protocol.records import Wait, needs_people
 
 SHOW = """

@@ -332,7 +332,7 @@ def test_a_clock_that_goes_back_delays_by_one_cooldown_at_most() -> None:
 
 
 def test_scopes_are_bounded_and_the_open_ones_are_kept() -> None:
-    host = Host(BreakerPolicy(scopes_max=3))
+    host = Host(BreakerPolicy(max_scopes=3))
     early = host.permit()
     host.trip()
     for n in range(10):
@@ -343,7 +343,7 @@ def test_scopes_are_bounded_and_the_open_ones_are_kept() -> None:
 
 
 def test_the_memory_of_counted_attempts_is_bounded() -> None:
-    host = Host(BreakerPolicy(counted_max=10))
+    host = Host(BreakerPolicy(max_counted=10))
     for _ in range(100):
         host.report("run", "success")
     assert len(host.breakers.snapshot()["counted"]) == 10
@@ -411,7 +411,7 @@ def test_an_outcome_of_leave_given_elsewhere_counts_once_and_only_in_its_generat
 
 
 def test_what_began_before_a_scope_was_forgotten_does_not_count_in_its_next_life() -> None:
-    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=1, runs_min=1, scopes_max=1))
+    breakers = ScopedBreakers(BreakerPolicy(failure_threshold=1, runs_min=1, max_scopes=1))
     before = breakers.standing(SCOPE, 0.0)
     assert breakers.observe(SCOPE, before.generation, "a", "r", False, 0.0) is None
     other = breakers.standing("other", 0.0)

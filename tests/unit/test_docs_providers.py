@@ -60,7 +60,7 @@ def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> No
     text = (DOCS / "index.md").read_text()
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
     limits = ProviderLimits()
-    assert f"{limits.concurrency_max} at a time (`ProviderLimits.concurrency_max`)" in text
+    assert f"{limits.max_concurrency} at a time (`ProviderLimits.max_concurrency`)" in text
     assert f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)" in text
     assert f"a rate limit is {limits.rate_limit_pause_s:g} s" in text
     assert f"quota {limits.quota_pause_s / 60:g} minutes" in text

@@ -13,9 +13,9 @@ from agentraft_ray import Checkpoint, InMemoryCheckpointStore, Limits, MockVerif
 from agentraft_ray.checkpoint.base import AppendEntry, Command
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import NO_OWNER, OwnerToken, chain, digest_of_parts
-from agentraft_ray.ledger import Ledger, audit_file
 from agentraft_ray.runtime.commands import cancel_command
 
 KEY = bytes(range(32))
@@ -50,7 +50,7 @@ async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
         row.head = bytes(32)
         for stored in row.records:
             row.head = chain(row.head, stored)
-        report = await Ledger(one, EncryptingCipher(KEY), QUICK).audit("memo-1")
+        report = await Client(one, EncryptingCipher(KEY), QUICK).audit("memo-1")
         assert "does not follow the records before it" in report.problems[0]
         result = await coordinator(one).resume("memo-1")
         assert result.output is None
@@ -64,12 +64,12 @@ async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
     one = coordinator(store)
     await one.approve("memo-1", "publish")
     assert (await one.resume("memo-1")).success
-    ledger = Ledger(store, EncryptingCipher(KEY), QUICK)
-    assert (await ledger.audit("memo-1")).is_sound
+    client = Client(store, EncryptingCipher(KEY), QUICK)
+    assert (await client.audit("memo-1")).is_sound
     for name, value in change.items():
         setattr(store.table.runs["memo-1"], name, value)
-    assert "by its log the run has succeeded, but on file it has" in (await ledger.audit("memo-1")).problems[0]
-    exported = await audit_file(await ledger.export("memo-1"), EncryptingCipher(KEY))
+    assert "by its log the run has succeeded, but on file it has" in (await client.audit("memo-1")).problems[0]
+    exported = await audit_file(await client.export("memo-1"), EncryptingCipher(KEY))
     assert "by its log" in exported.problems[0]
 
 
@@ -80,8 +80,8 @@ async def test_who_lacks_the_key_can_neither_approve_nor_cancel() -> None:
     one = coordinator(store)
     assert (await one.resume("memo-1")).waiting_for == ("approval:publish",)
     with pytest.raises(LogCorrupted, match="give it the key"):
-        await Ledger(store, limits=QUICK).cancel("memo-1")
-    assert await Ledger(store, EncryptingCipher(KEY), QUICK).cancel("memo-1")
+        await Client(store, limits=QUICK).cancel("memo-1")
+    assert await Client(store, EncryptingCipher(KEY), QUICK).cancel("memo-1")
 
 
 async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_back() -> None:
@@ -121,4 +121,4 @@ async def test_an_encrypted_run_of_the_first_release_continues() -> None:
     await one.approve("memo-1", "publish")
     result = await one.run(task)
     assert (result.success, result.output) == (True, "published")
-    assert (await Ledger(store, EncryptingCipher(KEY), QUICK).audit("memo-1")).is_sound
+    assert (await Client(store, EncryptingCipher(KEY), QUICK).audit("memo-1")).is_sound

@@ -34,9 +34,9 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.checkpoint.codec import NoCipher, encode_output
+from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger import Ledger, audit_file
 from agentraft_ray.protocol.plan import plan_of
 from agentraft_ray.protocol.records import RolledBack, decode_record
 from agentraft_ray.protocol.state import RunState, fold
@@ -267,12 +267,12 @@ async def test_submit_twice_is_one_run() -> None:
 
 async def test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned() -> None:
     chain = Chain()
-    for _ in range(QUICK.claims_max):
+    for _ in range(QUICK.max_claims):
         await chain.crashed("bc")
     result = await chain.coordinator("bc").resume("r")
     assert result.status == "waiting"
     assert "poisoned" in (result.error or "")
-    assert chain.calls == ["b"] * QUICK.claims_max
+    assert chain.calls == ["b"] * QUICK.max_claims
     chain.block = False
     assert (await chain.coordinator("bc").resume("r")).success, "a person who resumes it gives it another chance"
 
@@ -376,7 +376,7 @@ async def test_a_fork_and_an_export_hold_the_rejected_outputs_that_were_kept(kep
     bad = encode_output("bad")
     fork = await coordinator.fork("r", "last")
     assert await RunLogs(store, NoCipher()).blob(fork, digest(bad)) == (bad if kept else None)
-    exported = await Ledger(store).export("r")
+    exported = await Client(store).export("r")
     assert (base64.b64encode(bad).decode() in exported) == kept
     assert (await audit_file(exported)).is_sound
 
@@ -451,12 +451,12 @@ async def test_a_fork_is_not_charged_for_speculative_work_behind_its_step() -> N
     steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
     budget = Budget(attempts=30)
     store = InMemoryCheckpointStore()
-    coordinator = wrap(Pipeline(steps), store=store, limits=QUICK, speculate_max=19, budget=budget)
+    coordinator = wrap(Pipeline(steps), store=store, limits=QUICK, max_speculate=19, budget=budget)
     assert (await coordinator.run(Task("t", id="r"))).success
     result = await coordinator.resume(await coordinator.fork("r", "s2"))
     assert result.success, result.error
     impure = wrap(
-        Pipeline([*steps[:10], *(replace(step, pure=False) for step in steps[10:])]), store=store, speculate_max=19, budget=budget
+        Pipeline([*steps[:10], *(replace(step, pure=False) for step in steps[10:])]), store=store, max_speculate=19, budget=budget
     )
     assert (await impure.resume(await impure.fork("r", "s2"))).success
 
@@ -464,7 +464,7 @@ async def test_a_fork_is_not_charged_for_speculative_work_behind_its_step() -> N
 async def test_a_fork_may_have_less_room_to_speculate_than_its_origin() -> None:
     steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
     budget, store = Budget(attempts=30), InMemoryCheckpointStore()
-    assert (await wrap(Pipeline(steps), store=store, limits=QUICK, speculate_max=19, budget=budget).run(Task("t", id="r"))).success
+    assert (await wrap(Pipeline(steps), store=store, limits=QUICK, max_speculate=19, budget=budget).run(Task("t", id="r"))).success
     careful = wrap(Pipeline(steps), store=store, limits=QUICK, budget=budget)
     result = await careful.resume(await careful.fork("r", "s2"))
     assert result.success, result.error
@@ -539,7 +539,7 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
         first = Step("first", lambda ctx: "good" if ctx.lineage else "bad")
         second = Step("second", lambda ctx: ctx.outputs["first"], goal=goal)
         pipeline = Pipeline([first, second, Step("third", lambda ctx: "done")])
-        return wrap(pipeline, store=store, verifier=GoesBack(), max_retries=max_retries, back_when_exhausted=True, limits=QUICK)
+        return wrap(pipeline, store=store, verifier=GoesBack(), max_retries=max_retries, rollback_on_exhaustion=True, limits=QUICK)
 
     result = await coordinator().run(Task("t", id="r"))
     assert result.success, result.error
@@ -672,7 +672,7 @@ async def test_keys_stay_over_a_resume() -> None:
 
 
 async def test_outputs_that_left_memory_are_read_back() -> None:
-    limits = Limits(cached_outputs_bytes_max=1)
+    limits = Limits(max_cached_outputs_bytes=1)
 
     def work(ctx: StepContext) -> list[str]:
         return [ctx.step_name, *(output[0] for output in ctx.outputs.values())]

@@ -23,8 +23,8 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.verifier import CallableVerifier
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
@@ -100,7 +100,7 @@ async def test_a_branch_is_kept_with_the_attempts_that_led_to_it() -> None:
     calls.clear()
     result = await coordinator.resume(await coordinator.fork("r", "right", new_id="f"))
     assert (calls, [step.output for step in result.steps]) == ([("right", 0), ("join", 0)], ["right 0", "left 1", "join 0"])
-    assert (await Ledger(store).audit("f")).is_sound
+    assert (await Client(store).audit("f")).is_sound
 
 
 CHANGES: dict[str, tuple[dict[str, Any], str, list[str]]] = {
@@ -193,4 +193,4 @@ async def test_a_fork_of_any_graph_runs_its_step_and_what_needs_it_and_no_other(
         assert (result.status, len(calls)) == ("succeeded", len(set(calls))), result.error
         assert needs_it <= set(calls)
         assert blames or needs_it == set(calls)
-        assert (await Ledger(store).audit(fork)).is_sound
+        assert (await Client(store).audit(fork)).is_sound

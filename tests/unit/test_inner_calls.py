@@ -35,11 +35,11 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.verifier import CallableVerifier
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, inline_bytes_max=100)
+QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, max_inline_bytes=100)
 
 
 @dataclass
@@ -236,7 +236,7 @@ async def test_a_rejected_result_reaches_the_step_with_its_hint_and_is_not_recor
     result = await desk.run(Step("agent", agent))
     assert result.success
     assert told == [("INCOMPLETE", "Take b.")]
-    entries = (await Ledger(desk.store).timeline("r")).entries
+    entries = (await Client(desk.store).timeline("r")).entries
     assert [entry.detail.split(" in ")[0] for entry in entries if entry.kind == "called"] == [
         "fetch",
         "fetch",
@@ -348,12 +348,12 @@ async def test_a_question_parks_the_run_and_its_answer_lets_the_step_continue_wi
     coordinator = desk.coordinator(Step("agent", agent, max_errors=0), budget=Budget(attempts=1))
     result = await coordinator.run(Task("t", id="r"))
     assert (result.status, result.waiting_for) == ("waiting", ("answer:agent: Pay 12,000?",))
-    [wait] = (await Ledger(desk.store).view("r")).waits
+    [wait] = (await Client(desk.store).view("r")).waits
     assert (wait.about, wait.step, wait.question, wait.options) == ("question", "agent", "Pay 12,000?", ("pay", "refuse"))
     with pytest.raises(AgentRaftError, match="'pay', 'refuse'"):
         await coordinator.answer("r", "perhaps")
     await coordinator.answer("r", "pay", by="ann")
-    await Ledger(desk.store).answer("r", "refuse", by="bob")  # too late
+    await Client(desk.store).answer("r", "refuse", by="bob")  # too late
     result = await coordinator.resume("r")
     assert (result.output, result.steps[0].attempts) == ("paid 12000", 1)
     assert desk.used == ["x", 12_000]
@@ -378,10 +378,10 @@ async def test_all_questions_of_a_step_are_shown_together_when_its_other_calls_h
 
     coordinator = desk.coordinator(Step("agent", agent), Step("plain", plain))
     run = await coordinator.submit(Task("t", id="r"))
-    ledger = Ledger(desk.store)
+    client = Client(desk.store)
     for answers in ({"Where?": "here", "When?": "now"}, {"Who?": "I"}, {"And then?": " rest"}):
         async with asyncio.timeout(10.0):
-            while {wait.question for wait in (await ledger.view("r")).waits} != answers.keys():
+            while {wait.question for wait in (await client.view("r")).waits} != answers.keys():
                 await asyncio.sleep(0.01)
         for question, answer in answers.items():
             await run.answer(answer, question=question)
@@ -426,13 +426,13 @@ async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
 
     async def deliver(ctx: StepContext) -> str:
         address = await ctx.ask("Where to?", schema=Address)
-        copies = await ctx.ask("How many copies?", schema=int, default="1", within_s=0.01)
+        copies = await ctx.ask("How many copies?", schema=int, default="1", timeout_s=0.01)
         return f"{copies + 1} to {address!r}"
 
     coordinator = desk.coordinator(Step("deliver", deliver))
     asked = await coordinator.run(Task("t", id="r"))
     assert asked.status == "waiting"
-    [wait] = (await Ledger(desk.store).view("r")).waits
+    [wait] = (await Client(desk.store).view("r")).waits
     assert wait.form is not None
     assert list(wait.form["properties"]) == ["street", "zip", "since"]
     await coordinator.answer("r", '{"street": "Main street", "zip": "many"}')
@@ -448,7 +448,7 @@ async def test_an_answer_has_the_type_that_the_step_asks_for() -> None:
 
 @pytest.mark.parametrize(
     ("words", "why"),
-    [({"schema": int, "options": ("1",)}, "not both"), ({"schema": int, "default": "x", "within_s": 1}, "must be valid for schema")],
+    [({"schema": int, "options": ("1",)}, "not both"), ({"schema": int, "default": "x", "timeout_s": 1}, "must be valid for schema")],
 )
 async def test_questions_that_cannot_be_answered_are_refused(words: dict[str, Any], why: str) -> None:
     result = await Desk().run(Step("ask", lambda ctx: ctx.ask("How many?", **words), max_retries=0))
@@ -457,7 +457,7 @@ async def test_questions_that_cannot_be_answered_are_refused(words: dict[str, An
 
 async def test_a_question_that_nobody_answers_in_time_has_its_default() -> None:
     async def agent(ctx: StepContext) -> str:
-        return str(await ctx.ask("Pay?", ("pay", "refuse"), default="refuse", within_s=0.2))
+        return str(await ctx.ask("Pay?", ("pay", "refuse"), default="refuse", timeout_s=0.2))
 
     coordinator = Desk().coordinator(Step("agent", agent))
     run = await coordinator.submit(Task("t", id="r"))
@@ -469,7 +469,7 @@ async def test_a_pipeline_without_people_fails_at_its_first_question() -> None:
     async def agent(ctx: StepContext) -> str:
         return str(await ctx.ask("Pay?"))
 
-    pipeline = Pipeline([Step("agent", agent)], undecided="fail")
+    pipeline = Pipeline([Step("agent", agent)], on_undecided="fail")
     result = await wrap(pipeline, store="memory", limits=QUICK).run(Task("t"))
     assert (result.status, result.error_kind) == ("failed", "OutputUndecided")
     assert "Pay?" in (result.error or "")
@@ -666,7 +666,7 @@ async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_nee
     def root(ctx: StepContext) -> str:
         return str(ctx.run(outer, Task("outer")))
 
-    limits = Limits(step_threads_max=1, inbox_poll_s=0.01)
+    limits = Limits(max_step_threads=1, inbox_poll_s=0.01)
     coordinator = desk.coordinator(Step("root", root), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
     assert result.output == "done", result.error
@@ -693,7 +693,7 @@ async def test_steps_that_speculate_can_call() -> None:
         return f"{ctx.step_name}: {await ctx.call(desk.pay, len(ctx.outputs), name='pay')}"
 
     steps = [Step(name, work, pure=True) for name in "abcd"]
-    result = await desk.coordinator(*steps, speculate_max=3).run(Task("t"))
+    result = await desk.coordinator(*steps, max_speculate=3).run(Task("t"))
     assert [step.output for step in result.steps] == ["a: paid 0", "b: paid 1", "c: paid 2", "d: paid 3"], result.error
 
 
@@ -707,7 +707,7 @@ async def test_calls_within_calls_of_a_plain_step_need_no_room_of_their_own() ->
         return str(ctx.call(framework, name="framework"))
 
     async with asyncio.timeout(10.0):
-        result = await desk.run(Step("agent", agent), limits=Limits(step_threads_max=1, inbox_poll_s=0.01))
+        result = await desk.run(Step("agent", agent), limits=Limits(max_step_threads=1, inbox_poll_s=0.01))
     assert result.output == "paid 5"
 
 
@@ -718,7 +718,7 @@ async def test_a_step_that_calls_without_end_fails() -> None:
         while True:
             await ctx.call(desk.pay, 5, name="pay")
 
-    result = await desk.run(Step("agent", agent), limits=Limits(step_calls_max=20))
+    result = await desk.run(Step("agent", agent), limits=Limits(max_step_calls=20))
     assert "more than 20 calls" in (result.error or "")
     assert len(desk.used) == 20
 
@@ -730,9 +730,9 @@ async def test_what_a_call_returned_can_be_looked_at() -> None:
         return str(await ctx.call(desk.fetch, "x", name="fetch"))[:10]
 
     await desk.run(Step("agent", agent))
-    ledger = Ledger(desk.store)
-    [entry] = [one for one in (await ledger.timeline("r")).entries if one.kind == "called"]
-    found = await ledger.output("r", position=entry.position)
+    client = Client(desk.store)
+    [entry] = [one for one in (await client.timeline("r")).entries if one.kind == "called"]
+    found = await client.output("r", position=entry.position)
     assert (found.step, found.state, found.value) == ("agent", "called", "the page x" * 20)
 
 
@@ -923,7 +923,7 @@ async def test_cancelling_a_run_that_nobody_drives_ends_its_children() -> None:
     await coordinator.submit(Task("t", id="r"))
     await begun.wait()
     await coordinator.close()
-    assert await Ledger(desk.store).cancel("r")
+    assert await Client(desk.store).cancel("r")
     assert [row.outcome for row in desk.store.table.runs.values()] == ["cancelled", "cancelled"]
 
 

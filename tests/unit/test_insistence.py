@@ -162,9 +162,9 @@ async def test_another_judge_above_is_asked_first() -> None:
 
 @pytest.mark.parametrize("says", ["the pipeline", "wrap"])
 async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_output(says: str) -> None:
-    pipeline = Pipeline([Step("date", lambda ctx: "2 May")], undecided="fail" if says == "the pipeline" else "ask")
-    undecided: Any = None if says == "the pipeline" else "fail"
-    coordinator = wrap(pipeline, verifier=editor(), store="memory", max_retries=5, undecided=undecided)
+    pipeline = Pipeline([Step("date", lambda ctx: "2 May")], on_undecided="fail" if says == "the pipeline" else "ask")
+    on_undecided: Any = None if says == "the pipeline" else "fail"
+    coordinator = wrap(pipeline, verifier=editor(), store="memory", max_retries=5, on_undecided=on_undecided)
     result = await coordinator.run(Task("t", id="r"))
     assert (result.status, result.error_kind, result.steps[0].attempts) == ("failed", "OutputUndecided", 2)
     assert (result.steps[0].status, result.steps[0].error) == ("failed", "INCOMPLETE: the year is missing")
@@ -174,12 +174,12 @@ async def test_where_nobody_can_be_asked_the_run_fails_at_once_and_keeps_the_out
 
 async def test_an_abstention_too_fails_a_run_without_people() -> None:
     verifier = CallableVerifier(lambda request: VerificationResult.abstain("over 10,000 a person decides"), "limit")
-    result = await dates(verifier, undecided="fail")[0].run(Task("t"))
+    result = await dates(verifier, on_undecided="fail")[0].run(Task("t"))
     assert (result.status, result.error_kind, result.error_fields["verifier"]) == ("failed", "OutputUndecided", "limit")
 
 
 async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None:
-    """With `back_when_exhausted`, a step that insists is as good as out of retries."""
+    """With `rollback_on_exhaustion`, a step that insists is as good as out of retries."""
     looks: list[str] = []
 
     def judge(request: VerifyInput) -> bool:
@@ -187,6 +187,6 @@ async def test_an_earlier_step_is_judged_again_before_anybody_is_asked() -> None
         return request.output != "bad" or len(looks) == 1  # the first look at it was not close enough
 
     steps = [Step("first", lambda ctx: "good" if ctx.lineage else "bad"), Step("second", lambda ctx: ctx.outputs["first"])]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store="memory", back_when_exhausted=True)
+    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store="memory", rollback_on_exhaustion=True)
     result = await coordinator.run(Task("t"))
     assert (result.output, looks) == ("good", ["first", "second", "first", "first", "second"])

@@ -24,7 +24,7 @@ def taken(driven: RunMachine) -> Iterator[Ready]:
 
 def wide(size: int, width: int = 20, policies: Policies | None = None) -> tuple[ScriptedRun, list[bytes]]:
     """A run of steps that need nothing, all of which returned and were judged good during one append."""
-    run = ScriptedRun(policies or Policies(verifier="v1", inline_bytes_max=1_000), **{f"s{k}": StepSpec(f"s{k}", ()) for k in range(width)})
+    run = ScriptedRun(policies or Policies(verifier="v1", max_inline_bytes=1_000), **{f"s{k}": StepSpec(f"s{k}", ()) for k in range(width)})
     outputs = [bytes([k]) * size for k in range(width)]
     asked: list[AnyCommand] = [command for command in run.open if isinstance(command, RunStep)]
     for command, output in zip(asked, outputs, strict=True):

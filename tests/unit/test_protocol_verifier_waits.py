@@ -11,7 +11,7 @@ from agentraft_ray.protocol.records import OutputProposed, RunParked, RunResumed
 from agentraft_ray.taxonomy import Cost, FaultKind, VerificationResult, VerifierFault
 from tests.unit.scripted_runs import ScriptedRun
 
-POLICIES = Policies(verifier="v1", verifier_faults_max=3)
+POLICIES = Policies(verifier="v1", max_verifier_faults=3)
 
 
 def fault(kind: FaultKind = FaultKind.RATE_LIMITED, after_s: float | None = None, cost: Cost | None = None) -> VerificationResult:

@@ -17,7 +17,7 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 Answer = Completion | VerifierFault
 DONE = Completion("fine")
-LIMITS = ProviderLimits(concurrency_max=2, waiting_max=3, grace_s=0.05, call_timeout_s=5.0)
+LIMITS = ProviderLimits(max_concurrency=2, max_waiting=3, grace_s=0.05, call_timeout_s=5.0)
 
 
 class Guard:
@@ -92,7 +92,7 @@ async def test_a_time_that_has_come_already_is_none(named: str) -> None:
 
 @pytest.mark.parametrize("longest_s", [10.0, 1e6])
 async def test_no_time_that_is_named_is_longer_than_the_limits_allow(longest_s: float) -> None:
-    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits(retry_after_s_max=longest_s))
+    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits(max_retry_after_s=longest_s))
     answer = await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
@@ -100,7 +100,7 @@ async def test_no_time_that_is_named_is_longer_than_the_limits_allow(longest_s: 
 
 async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> None:
     assert await RateLimiter("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
-    limiter, gate, guard = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event(), Guard()
+    limiter, gate, guard = RateLimiter("p:m", ProviderLimits(max_concurrency=1)), asyncio.Event(), Guard()
     first = asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
     behind = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
@@ -134,7 +134,7 @@ async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -
 
 
 async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() -> None:
-    limiter, gate = RateLimiter("p:m", ProviderLimits(concurrency_max=1)), asyncio.Event()
+    limiter, gate = RateLimiter("p:m", ProviderLimits(max_concurrency=1)), asyncio.Event()
     first = asyncio.create_task(limiter.ask(Guard(), sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
     late = await limiter.ask(Guard(), sending(DONE), 0.01)

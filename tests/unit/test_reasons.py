@@ -1,4 +1,4 @@
-"""Why something happened reaches every reader: the log of the program, events, results, and what `Ledger` shows."""
+"""Why something happened reaches every reader: the log of the program, events, results, and what `Client` shows."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray.ledger import Ledger
+from agentraft_ray.client import Client
 from agentraft_ray.verifier import AllOf, CallableVerifier, Verifier, VerifyInput
 
 WHY, HINT, EVIDENCE = "the sum differs from the order", "compare it with the order", ("1,249.50", "line 3")
@@ -57,7 +57,7 @@ async def test_the_place_that_raised_is_in_log_event_result_and_ledger(fn: Any, 
     with caplog.at_level(logging.WARNING):
         result = await wrap(Pipeline([Step("sum", fn)]), store=store, max_retries=0, on_event=events.append).run(Task("t", id="r"))
     assert result.failed_step is not None
-    view, timeline = await Ledger(store).view("r"), await Ledger(store).timeline("r")
+    view, timeline = await Client(store).view("r"), await Client(store).timeline("r")
     told = [
         caplog.text,
         next(event.detail for event in events if event.type is EventType.STEP_FAILED),
@@ -107,8 +107,8 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
     result = await wrap(
         Pipeline([Step("pay", lambda ctx: 20_000)]), verifier=verifier, store=store, max_retries=0, on_event=events.append
     ).run(Task("t", id="r"))
-    ledger = Ledger(store)
-    view, timeline = await ledger.view("r"), await ledger.timeline("r")
+    client = Client(store)
+    view, timeline = await client.view("r"), await client.timeline("r")
     told: list[Any] = [
         result.steps[0].verification,
         view.steps_shown[0].verdict,
@@ -182,7 +182,7 @@ FIRST, LAST = Step("first", lambda ctx: "sources"), Step("last", lambda ctx: "do
         (Step("this", lambda ctx: open), {}),
         (Step("this", breaks), {"max_retries": 3, "budget": Budget(attempts=2)}),
         (Step("this", lambda ctx: "never runs"), {"budget": Budget(attempts=1)}),
-        (Step("this", lambda ctx: "a draft", verifier=CallableVerifier(lambda request: UNSURE)), {"undecided": "fail"}),
+        (Step("this", lambda ctx: "a draft", verifier=CallableVerifier(lambda request: UNSURE)), {"on_undecided": "fail"}),
     ],
     ids=["rejected", "raised", "no plain data", "budget after a failure", "budget before it ran", "nobody to ask"],
 )

@@ -23,8 +23,8 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunNotFound
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
@@ -120,7 +120,7 @@ async def test_what_was_spent_counts_on_and_a_larger_budget_lets_it_continue() -
     assert (await coordinator.retry("r")).error_kind == "BudgetExhausted"
     result = await coordinator.retry("r", budget=Budget(tokens=40))
     assert (result.success, result.cost.tokens) == (True, 40)
-    assert (await Ledger(scene.store).view("r")).budget == {"tokens": 40, "attempts": 20}
+    assert (await Client(scene.store).view("r")).budget == {"tokens": 40, "attempts": 20}
 
 
 async def test_an_output_is_judged_again_since_the_verifier_may_have_been_repaired() -> None:
@@ -149,11 +149,11 @@ async def test_an_output_that_nobody_was_asked_about_can_be_approved_or_denied_l
     judge = CallableVerifier(lambda request: VerificationResult.abstain("taste"), "critic")
     store = InMemoryCheckpointStore()
     pipeline = Pipeline([Step("letter", lambda ctx: next(answers)), Step("send", lambda ctx: "sent", max_retries=0)])
-    coordinator = wrap(pipeline, verifier=judge, store=store, undecided="fail", limits=QUICK)
+    coordinator = wrap(pipeline, verifier=judge, store=store, on_undecided="fail", limits=QUICK)
     assert (await coordinator.run(Task("t", id="r"))).error_kind == "OutputUndecided"
-    ledger = Ledger(store)
-    assert [wait.step for wait in (await ledger.view("r")).waits] == ["letter"]
-    await ledger.deny("r", "letter", by="ann", note="make it final")
+    client = Client(store)
+    assert [wait.step for wait in (await client.view("r")).waits] == ["letter"]
+    await client.deny("r", "letter", by="ann", note="make it final")
     assert (await coordinator.resume("r")).error_kind == "OutputUndecided"
     await coordinator.approve("r", "letter", by="ann")
     result = await coordinator.resume("r")

@@ -189,7 +189,7 @@ async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log() -> Non
     async def count(ctx: StepContext) -> int:
         return len(ctx.outputs)
 
-    limits = Limits(result_steps_max=10)
+    limits = Limits(max_result_steps=10)
     result = await wrap(Pipeline.repeat(Step("count", count), 30), limits=limits).run(Task("t"))
     assert [one.output for one in result.steps] == list(range(30))
     assert result.steps[-1].attempts == 1
@@ -219,14 +219,14 @@ async def test_samples_that_raise_or_do_not_encode_are_discarded() -> None:
             raise ValueError
         return {1, 2} if ctx.sample == 1 else "fine"
 
-    assert (await run([Step("vote", answer, samples=AheadBy(2, samples_max=8))])).output == "fine"
+    assert (await run([Step("vote", answer, samples=AheadBy(2, max_samples=8))])).output == "fine"
 
 
 async def test_samples_that_never_agree_fail_the_attempt() -> None:
     async def answer(ctx: StepContext) -> int:
         return ctx.sample
 
-    result = await run([Step("vote", answer, samples=AheadBy(2, samples_max=6), max_retries=0)])
+    result = await run([Step("vote", answer, samples=AheadBy(2, max_samples=6), max_retries=0)])
     assert "6 samples" in (result.error or "")
 
 
@@ -353,7 +353,7 @@ async def test_a_step_out_of_retries_may_go_back_to_the_step_before_it() -> None
     steps = [Step("first", good_the_second_time), Step("second", second)]
     stuck = await run(steps, verifier=Judge(), max_retries=1)
     assert not stuck.success
-    result = await run(steps, verifier=Judge(), max_retries=1, back_when_exhausted=True)
+    result = await run(steps, verifier=Judge(), max_retries=1, rollback_on_exhaustion=True)
     assert result.success, result.error
     assert "good" in result.output
 
@@ -367,10 +367,10 @@ async def test_a_step_that_only_raises_may_go_back_to_the_step_before_it_too() -
     steps = [Step("first", good_the_second_time), Step("parse", parse)]
     stuck = await run(steps, verifier=Accuser("first", "parse"), max_retries=1)
     assert not stuck.success
-    result = await run(steps, verifier=Accuser("first", "parse"), max_retries=1, back_when_exhausted=True)
+    result = await run(steps, verifier=Accuser("first", "parse"), max_retries=1, rollback_on_exhaustion=True)
     assert result.success, result.error
     assert [one.output for one in result.steps] == ["good", "parsed"]
-    cleared = await run(steps, verifier=Accuser("first", "parse", falls=False), max_retries=1, back_when_exhausted=True)
+    cleared = await run(steps, verifier=Accuser("first", "parse", falls=False), max_retries=1, rollback_on_exhaustion=True)
     assert "this is no table" in (cleared.error or "")
 
 

@@ -233,7 +233,7 @@ async def test_the_seeds_breaker_opens_after_failures_in_a_row_and_fails_the_run
     breaker = CircuitBreaker(failure_threshold=2, cooldown_seconds=60)
     config = AgentRaftConfig(breaker=breaker, verifier=MockVerifier(default=ErrorType.GOAL_DRIFT))
     events: list[Event] = []
-    result = await run([one], config=config, max_retries=9, on_open="fail", on_event=events.append)
+    result = await run([one], config=config, max_retries=9, on_breaker_open="fail", on_event=events.append)
     assert result.steps[0].attempts == 2
     assert breaker.state is BreakerState.OPEN
     assert (result.error or "").startswith("CircuitBreakerOpen")
@@ -258,7 +258,7 @@ async def test_a_steps_own_breaker_needs_three_runs() -> None:
         return f"try {ctx.attempt}"
 
     verifier = MockVerifier(default=ErrorType.GOAL_DRIFT)
-    coordinator = wrap(Pipeline([work]), verifier=verifier, failure_threshold=3, max_retries=4, limits=QUICK, on_open="fail")
+    coordinator = wrap(Pipeline([work]), verifier=verifier, failure_threshold=3, max_retries=4, limits=QUICK, on_breaker_open="fail")
     results = [await coordinator.run(Task("t", id=f"r{n}")) for n in range(4)]
     kinds = [result.error_kind for result in results]
     assert kinds == ["MaxRetriesExceeded", "MaxRetriesExceeded", "CircuitBreakerOpen", "CircuitBreakerOpen"]
@@ -270,7 +270,9 @@ async def test_runs_park_at_an_open_breaker_and_continue_after_its_cooldown() ->
     events: list[Event] = []
     verifier = MockVerifier({"one": [ErrorType.GOAL_DRIFT, ErrorType.NONE]})
     async with asyncio.timeout(5):
-        result = await run([one], config=AgentRaftConfig(breaker=breaker, verifier=verifier), on_open="park", on_event=events.append)
+        result = await run(
+            [one], config=AgentRaftConfig(breaker=breaker, verifier=verifier), on_breaker_open="park", on_event=events.append
+        )
     assert result.success
     assert EventType.RUN_PARKED in [event.type for event in events]
     assert breaker.state is BreakerState.CLOSED

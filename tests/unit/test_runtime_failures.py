@@ -256,7 +256,7 @@ async def test_hanging_steps_leave_room_for_others() -> None:
 
     step = Step("a", hangs_at_first, timeout_s=0.05)
     async with asyncio.timeout(5):
-        assert (await wrap(Pipeline([step]), limits=Limits(step_threads_max=2)).run(Task("t"))).success
+        assert (await wrap(Pipeline([step]), limits=Limits(max_step_threads=2)).run(Task("t"))).success
     release.set()
 
 
@@ -266,7 +266,7 @@ async def test_the_time_of_a_step_that_waits_for_a_thread_begins_with_it() -> No
         return "done"
 
     steps = [Step(f"s{n}", work, after=(), timeout_s=0.15, max_retries=0) for n in range(5)]
-    result = await wrap(Pipeline(steps), limits=Limits(step_threads_max=1)).run(Task("t"))
+    result = await wrap(Pipeline(steps), limits=Limits(max_step_threads=1)).run(Task("t"))
     assert result.success, result.error
 
 
@@ -301,7 +301,7 @@ async def test_an_output_over_the_limit_fails_at_once_and_names_the_error() -> N
         calls.append(1)
         return "x" * 2_000
 
-    limits = Limits(payload_bytes_max=1_000)
+    limits = Limits(max_payload_bytes=1_000)
     result = await wrap(Pipeline([big]), limits=limits).run(Task("t"))
     assert result.error is not None
     assert "PayloadTooLarge" in result.error
@@ -309,7 +309,7 @@ async def test_an_output_over_the_limit_fails_at_once_and_names_the_error() -> N
 
 
 async def test_task_inputs_that_cannot_be_stored_are_the_callers_mistake() -> None:
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: 1)]), limits=Limits(payload_bytes_max=1_000))
+    coordinator = wrap(Pipeline([Step("a", lambda ctx: 1)]), limits=Limits(max_payload_bytes=1_000))
     with pytest.raises(OutputNotEncodable, match="inputs"):
         await coordinator.run(Task("t", {"rows": open}))
     with pytest.raises(PayloadTooLarge, match="inputs"):
@@ -371,7 +371,7 @@ async def test_a_verifier_that_fails_is_never_a_pass_nor_billed_to_the_agent(ans
     assert result.error.startswith("VerifierUnavailable")
     assert "'a'" in result.error or ":a:" in result.error
     assert len(calls) == 1
-    assert judge.calls == QUICK.verifier_faults_max
+    assert judge.calls == QUICK.max_verifier_faults
     assert nothing_is_left()
 
 
@@ -394,7 +394,7 @@ async def test_a_run_without_a_verifier_continues_when_there_is_one_without_runn
 
 async def test_a_verifier_that_hangs_is_asked_again_and_then_waited_for() -> None:
     judge = Judge(lambda request: asyncio.sleep(60))
-    limits = Limits(verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, verifier_faults_max=2)
+    limits = Limits(verifier_retry_delay_s=0.001, verifier_timeout_s=0.05, max_verifier_faults=2)
     async with asyncio.timeout(5):
         result = await wrap(Pipeline([Step("a", lambda ctx: 1)]), verifier=judge, limits=limits).run(Task("t"))
     assert result.status == "waiting"
@@ -487,7 +487,7 @@ async def test_long_verdict_texts_are_bounded() -> None:
     judge = Judge(lambda request: long)
     result = await run([Step("a", lambda ctx: "text")], verifier=judge, max_retries=0)
     assert result.steps[0].verification is not None
-    assert len(result.steps[0].verification.hint or "") == QUICK.hint_chars_max
+    assert len(result.steps[0].verification.hint or "") == QUICK.max_hint_chars
 
 
 async def test_rules_are_the_default() -> None:

@@ -17,8 +17,8 @@ async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_th
     made: list[Commits] = []
 
     begin = Commits.__init__
-    monkeypatch.setattr(Commits, "__init__", lambda self, steps_max: begin(self, steps_max) or made.append(self))
-    store, limits = InMemoryCheckpointStore(), Limits(result_steps_max=_STEPS - 1)
+    monkeypatch.setattr(Commits, "__init__", lambda self, max_steps: begin(self, max_steps) or made.append(self))
+    store, limits = InMemoryCheckpointStore(), Limits(max_result_steps=_STEPS - 1)
     coordinator = wrap(Pipeline.repeat(Step("step", _step), _STEPS), verifier=RulesVerifier(), store=store, limits=limits)
     result = await coordinator.run(Task("go", id="long"))
     again = await coordinator.result("long")
@@ -36,7 +36,7 @@ async def test_small_outputs_do_not_fill_memory_beyond_the_limit() -> None:
         seen.append(len(ctx.outputs._outputs._cache))  # type: ignore[attr-defined]
         return "small"
 
-    limits = Limits(cached_outputs_bytes_max=2_600)
+    limits = Limits(max_cached_outputs_bytes=2_600)
     pipeline = Pipeline.repeat(Step("step", step), _STEPS)
     result = await wrap(pipeline, verifier=RulesVerifier(), store="memory", limits=limits).run(Task("go"))
     assert result.success

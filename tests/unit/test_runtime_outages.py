@@ -59,7 +59,7 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
 async def test_steps_that_vote_and_speculate_keep_their_budget_of_attempts() -> None:
     provider = Provider(away_s=1.0)
     steps = [Step(name, provider, pure=True, samples=AheadBy(2)) for name in ("one", "two", "three")]
-    async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", speculate_max=2, budget=Budget(attempts=6)) as coordinator:
+    async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", max_speculate=2, budget=Budget(attempts=6)) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error
     assert provider.paid.total() == 6
@@ -82,7 +82,7 @@ async def test_a_mistake_in_the_code_still_fails_every_run_at_once() -> None:
 
 async def test_a_run_that_has_waited_long_enough_says_for_what_and_continues_when_it_is_resumed() -> None:
     provider = Provider(away_s=1.0)
-    async with wrap(Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory", outage_s=0) as coordinator:
+    async with wrap(Pipeline([Step("ask", provider)]), verifier=RulesVerifier(), store="memory", outage_timeout_s=0) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.status == "waiting"
         assert waiting.waiting_for[0].startswith("outage:ask: ConnectionRefusedError")

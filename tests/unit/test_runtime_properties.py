@@ -158,7 +158,7 @@ def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
         store = InMemoryCheckpointStore()
         steps = [replace(step, samples=samples) for step in pipeline(graph, Counter()).steps]
         coordinator = wrap(
-            Pipeline(steps), store=store, verifier=Moody(seed, len(graph)), max_retries=3, back_when_exhausted=back, limits=QUICK
+            Pipeline(steps), store=store, verifier=Moody(seed, len(graph)), max_retries=3, rollback_on_exhaustion=back, limits=QUICK
         )
         result = await run_to_the_end(coordinator)
         for _ in range(6):
@@ -173,7 +173,7 @@ def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
         assert result.status in {"succeeded", "failed", "waiting"}, result.error
         assert (state.finished is None) is (result.status == "waiting")
         assert result.verified_count == sum(state.is_committed(step) for step in range(len(graph)))
-        assert state.rollbacks <= QUICK.rollbacks_max
+        assert state.rollbacks <= QUICK.max_rollbacks
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(scene())

@@ -140,7 +140,7 @@ async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
         return ctx.attempt
 
     bad = VerificationResult.fail(ErrorType.INCOMPLETE, hint="h" * 500, reasoning="r" * 500, evidence=("e" * 500,) * 9)
-    limits = Limits(hint_chars_max=10, evidence_max=1, evidence_chars_max=5)
+    limits = Limits(max_hint_chars=10, max_evidence=1, max_evidence_chars=5)
     verifier = Judge(lambda request: bad)
     await wrap(Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, limits=limits, on_event=events.append).run(Task("t"))
     assert hints == [None, "h" * 10]
@@ -277,7 +277,7 @@ async def test_what_a_step_booked_before_its_run_was_drained_is_charged() -> Non
 
 async def test_waiting_for_a_thread_costs_a_step_none_of_its_time() -> None:
     step = Step("a", lambda ctx: time.sleep(0.06) or "done", timeout_s=0.2, max_retries=0)
-    coordinator = wrap(Pipeline([step]), limits=Limits(step_threads_max=1))
+    coordinator = wrap(Pipeline([step]), limits=Limits(max_step_threads=1))
     results = await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(6)))
     assert [result.success for result in results] == [True] * 6
 
@@ -292,7 +292,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(caplog: pytest.Lo
         release.wait(30)
         return "done"
 
-    limits = Limits(step_threads_max=2, inbox_poll_s=0.01, drain_s=0.5)
+    limits = Limits(max_step_threads=2, inbox_poll_s=0.01, drain_s=0.5)
     coordinator = wrap(Pipeline([Step("hang", hang, timeout_s=0.03, max_retries=5)]), limits=limits)
     with caplog.at_level(logging.WARNING, "agentraft_ray"):
         work = asyncio.create_task(coordinator.run(Task("t")))
@@ -523,7 +523,7 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(s
         return f"{ctx.attempt}{ctx.step_name * size}"
 
     store = NeverBlocks()
-    limits = Limits(cached_outputs_bytes_max=0, verifier_retry_delay_s=0.001)
+    limits = Limits(max_cached_outputs_bytes=0, verifier_retry_delay_s=0.001)
     steps = [Step(name, step, after=after) for name, after in (("a", ()), ("x", ()), ("b", ("a", "x")))]
     coordinator = wrap(Pipeline(steps), store=store, verifier=Async(), limits=limits)
     result = await coordinator.run(Task("t", id="r"))

@@ -47,7 +47,7 @@ def counting(fn: Any = add, steps: int = STEPS, **words: Any) -> Pipeline:
 
 
 async def run(pipeline: Pipeline, store: InMemoryCheckpointStore | None = None, **words: Any) -> Any:
-    settings: dict[str, Any] = {"verifier": RulesVerifier(), "speculate_max": 8} | words
+    settings: dict[str, Any] = {"verifier": RulesVerifier(), "max_speculate": 8} | words
     coordinator = wrap(pipeline, store=store or InMemoryCheckpointStore(), **settings)
     try:
         return await coordinator.run(Task("count", id="run"))
@@ -61,7 +61,7 @@ async def records(store: InMemoryCheckpointStore, run_id: str = "run") -> list[A
 
 async def test_the_result_is_the_same_and_the_appends_are_fewer() -> None:
     one, many = CountingStore(), CountingStore()
-    alone, speculative = await run(counting(), one, speculate_max=0), await run(counting(), many)
+    alone, speculative = await run(counting(), one, max_speculate=0), await run(counting(), many)
     assert alone.output == speculative.output == STEPS
     assert [step.output for step in speculative.steps] == [step.output for step in alone.steps] == list(range(1, STEPS + 1))
     assert (len(one.entries), len(many.entries)) == (STEPS + 1, 4)  # 9, 9 and 2 steps, and the claim
@@ -76,14 +76,14 @@ async def test_steps_that_do_not_say_pure_never_speculate() -> None:
 @pytest.mark.parametrize("words", [{"needs_approval": True}, {"approve_before": True}, {"num_cpus": 2.0}])
 def test_what_waits_or_belongs_elsewhere_does_not_speculate(words: dict[str, Any]) -> None:
     pipeline = Pipeline([Step("a", add, pure=True), Step("b", add, pure=True, **words), Step("c", add, pure=True)])
-    plan = plan_of_pipeline(pipeline, RulesVerifier(), RunSettings(speculate_max=3))
+    plan = plan_of_pipeline(pipeline, RulesVerifier(), RunSettings(max_speculate=3))
     assert [spec.ahead for spec in plan.spec.block] == [False, False, False]
 
 
 def test_a_bound_that_cannot_be_is_refused() -> None:
-    for wrong in (-1, Limits().speculate_max + 1):
-        with pytest.raises(InvalidConfig, match="speculate_max"):
-            wrap(counting(), verifier=RulesVerifier(), speculate_max=wrong)
+    for wrong in (-1, Limits().max_speculate + 1):
+        with pytest.raises(InvalidConfig, match="max_speculate"):
+            wrap(counting(), verifier=RulesVerifier(), max_speculate=wrong)
 
 
 async def test_a_rejected_step_learns_why_and_what_was_built_on_it_is_made_anew() -> None:
@@ -169,7 +169,7 @@ async def test_votes_are_held_where_the_samples_are_made() -> None:
         return before(ctx) + (2 if ctx.step_name == "add[6]" and ctx.sample == 0 else 1)
 
     store = CountingStore()
-    result = await run(counting(step, samples=AheadBy(2, samples_max=8)), store)
+    result = await run(counting(step, samples=AheadBy(2, max_samples=8)), store)
     assert (result.output, len(store.entries)) == (STEPS, 4)
     assert samples == Counter({f"add[{n}]": 2 for n in range(STEPS)}) + Counter({"add[4]": 1, "add[6]": 2})
 
@@ -182,9 +182,9 @@ async def test_under_a_budget_no_more_samples_are_drawn_than_were_reserved_for()
         drawn += 1
         return before(ctx) + (2 if ctx.step_name == "add[6]" and ctx.sample == 0 else 1)
 
-    result = await run(counting(step, samples=AheadBy(2, samples_max=8)), budget=Budget(attempts=1_000))
+    result = await run(counting(step, samples=AheadBy(2, max_samples=8)), budget=Budget(attempts=1_000))
     assert result.output == STEPS
-    again = await run(counting(step, samples=AheadBy(2, samples_max=8)), budget=Budget(attempts=drawn - 1))
+    again = await run(counting(step, samples=AheadBy(2, max_samples=8)), budget=Budget(attempts=drawn - 1))
     assert again.error_kind == "BudgetExhausted"
 
 
@@ -193,7 +193,7 @@ async def test_speculation_ends_when_its_outputs_are_too_many_bytes() -> None:
         return "x" * 1_000
 
     store = CountingStore()
-    await run(counting(step), store, limits=Limits(ahead_bytes_max=2_500))
+    await run(counting(step), store, limits=Limits(max_ahead_bytes=2_500))
     assert max(len(entry.records) for entry in store.entries) == 3
 
 
@@ -207,7 +207,7 @@ async def test_speculation_that_is_called_off_books_all_that_it_has_spent() -> N
             await asyncio.Event().wait()
         return before(ctx) + 1
 
-    coordinator = wrap(counting(step), verifier=RulesVerifier(), store=InMemoryCheckpointStore(), speculate_max=8)
+    coordinator = wrap(counting(step), verifier=RulesVerifier(), store=InMemoryCheckpointStore(), max_speculate=8)
     work = asyncio.create_task(coordinator.run(Task("count", id="run")))
     await under_way.wait()
     work.cancel()
@@ -230,7 +230,7 @@ async def test_a_drained_run_continues_from_its_last_commit() -> None:
         return before(ctx) + 1
 
     store = InMemoryCheckpointStore()
-    coordinator = wrap(counting(step), verifier=RulesVerifier(), store=store, speculate_max=8)
+    coordinator = wrap(counting(step), verifier=RulesVerifier(), store=store, max_speculate=8)
     work = asyncio.create_task(coordinator.run(Task("count", id="run")))
     await under_way.wait()
     work.cancel()

@@ -239,7 +239,7 @@ async def calibration(model: Model, *, days_ago: float = 0.0) -> Calibration:
 
 
 HIGH = [Step("a", text, criticality=Criticality.HIGH)]
-FRESH = FreshCalibration(max_age_days=30, cases_min=20)
+FRESH = FreshCalibration(max_age_days=30, min_cases=20)
 
 
 async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_certificate() -> None:
@@ -252,7 +252,7 @@ async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_c
 
 
 async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> None:
-    old, few = await calibration(Model(), days_ago=31), replace(FRESH, cases_min=21)
+    old, few = await calibration(Model(), days_ago=31), replace(FRESH, min_cases=21)
     for verifier, wanted, lack in (
         (judge(Model()), FRESH, "has a model without one"),
         (judge(Model(), calibration=old), FRESH, "within the last 30 days"),

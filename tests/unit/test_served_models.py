@@ -39,7 +39,7 @@ def model(directory: Path, **config: Any) -> Path:
 
 def test_a_whole_model_is_known_by_its_files_wherever_it_lies(tmp_path: Path) -> None:
     first, second = open_model(model(tmp_path / "a" / "judge"), "classify"), open_model(model(tmp_path / "b" / "judge"), "classify")
-    assert (first.name, first.labels, first.tokens_max) == ("judge", LABELS, 384)
+    assert (first.name, first.labels, first.max_prompt_tokens) == ("judge", LABELS, 384)
     assert first.digest == second.digest
     (tmp_path / "b" / "judge" / "model.safetensors").write_bytes(weights(3))
     assert open_model(tmp_path / "b" / "judge", "classify").digest != first.digest
@@ -150,15 +150,15 @@ def test_a_model_of_a_hub_that_a_server_has_is_the_same_whether_it_was_fetched_h
 
 
 def test_how_much_a_model_reads_is_taken_from_its_config(tmp_path: Path) -> None:
-    def tokens_max(**config: Any) -> int:
+    def max_prompt_tokens(**config: Any) -> int:
         path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"], **config)
         (path / "chat_template.jinja").write_text("{{ messages }}")
-        return open_model(path, "generate").tokens_max
+        return open_model(path, "generate").max_prompt_tokens
 
-    assert tokens_max(max_position_embeddings=2_048) == 2_048
-    assert tokens_max(max_position_embeddings=131_072) == 8_192
-    assert tokens_max(max_position_embeddings=None, text_config={"max_position_embeddings": 4_096}) == 4_096
-    assert tokens_max(max_position_embeddings=None) == 8_192
+    assert max_prompt_tokens(max_position_embeddings=2_048) == 2_048
+    assert max_prompt_tokens(max_position_embeddings=131_072) == 8_192
+    assert max_prompt_tokens(max_position_embeddings=None, text_config={"max_position_embeddings": 4_096}) == 4_096
+    assert max_prompt_tokens(max_position_embeddings=None) == 8_192
 
 
 def test_an_engine_refuses_another_model_than_the_verifier_was_made_with(tmp_path: Path) -> None:
@@ -188,11 +188,11 @@ def test_without_a_model_the_environment_must_name_one(tmp_path: Path, monkeypat
     ("words", "said"),
     [
         ({"mode": "guess"}, "mode='guess' is unknown"),
-        ({"tokens_max": -1}, "tokens_max=-1 must be over 0"),
+        ({"max_prompt_tokens": -1}, "max_prompt_tokens=-1 must be over 0"),
         ({"tensor_parallel": 0}, "tensor_parallel=0 must be over 0"),
-        ({"nonsense": 1}, "takes revision, tokens_max"),
+        ({"nonsense": 1}, "takes revision, max_prompt_tokens"),
         ({"pass_threshold": 1.5}, "pass_threshold=1.5"),
-        ({"windows_max": 0}, "windows_max=0"),
+        ({"max_windows": 0}, "max_windows=0"),
         ({"base_url": "localhost:8000"}, "no http:// or https:// address"),
     ],
 )
@@ -203,6 +203,6 @@ def test_settings_that_cannot_be_are_refused(tmp_path: Path, words: dict[str, An
 
 def test_settings_that_can_change_a_score_are_part_of_an_engines_identity() -> None:
     plain = EngineSettings(model="m")
-    assert plain.key != EngineSettings(model="m", tokens_max=128).key
+    assert plain.key != EngineSettings(model="m", max_prompt_tokens=128).key
     assert plain.flags == "classify, auto, 8192 tokens, eager"
     assert EngineSettings(model="m", tensor_parallel=2, quantization="fp8").flags.endswith("eager, fp8, 2 GPUs")

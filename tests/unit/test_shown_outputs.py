@@ -19,9 +19,9 @@ from hypothesis import strategies as st
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.client import Client
+from agentraft_ray.client.outputs import display_text
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger import Ledger
-from agentraft_ray.ledger.outputs import display_text
 from agentraft_ray.runtime.outputs import OutputType
 
 
@@ -169,14 +169,14 @@ async def test_an_output_of_any_length_is_read_in_parts_before_it_is_approved() 
     store = InMemoryCheckpointStore()
     coordinator = wrap(Pipeline([Step("pay", lambda ctx: rows, needs_approval=True)]), store=store)
     await coordinator.run(Task("t", id="r"))
-    ledger, found, start = Ledger(store), "", 0
+    client, found, start = Client(store), "", 0
     while start is not None:
-        part = await ledger.output("r", "pay", start=start, count=500_000)
+        part = await client.output("r", "pay", start=start, count=500_000)
         found, start = found + part.text, part.next  # type: ignore[assignment]
     assert read_back(found, is_text=part.is_text) == rows
-    [wait] = (await ledger.view("r")).waits
+    [wait] = (await client.view("r")).waits
     assert digest(encode_output(read_back(found, is_text=False))).hex() == part.digest == wait.digest
-    await ledger.approve("r", "pay", digest=part.digest)
+    await client.approve("r", "pay", digest=part.digest)
     assert (await coordinator.resume("r")).output == rows
 
 

@@ -31,8 +31,8 @@ def chain(count: int, **words: object) -> dict[str, StepSpec | None]:
     return {f"s{k}": StepSpec(f"s{k}", (k - 1,) if k else (), ahead=k > 0, **words) for k in range(count)}  # type: ignore[arg-type]
 
 
-def policies(speculate_max: int = 3, **words: object) -> Policies:
-    return Policies(verifier="v1", speculate_max=speculate_max, **words)  # type: ignore[arg-type]
+def policies(max_speculate: int = 3, **words: object) -> Policies:
+    return Policies(verifier="v1", max_speculate=max_speculate, **words)  # type: ignore[arg-type]
 
 
 def only(run: ScriptedRun, kind: type[AnyCommand]) -> AnyCommand:
@@ -126,7 +126,7 @@ def test_an_output_that_was_made_from_another_one_than_stands_before_it_is_disca
 
 
 def test_a_fault_keeps_speculative_work_and_a_verifier_that_stays_away_drops_it() -> None:
-    run = ScriptedRun(policies(3, verifier_faults_max=2), **chain(3)).speculates("0", "1", "2")
+    run = ScriptedRun(policies(3, max_verifier_faults=2), **chain(3)).speculates("0", "1", "2")
     run.answers(VerificationResult.fault("down", verifier="v1")).feed(Tick(), 60.0)
     assert len(only(run, Verify).speculative) == 2  # type: ignore[union-attr]
     run.answers(VerificationResult.fault("down", verifier="v1"))
@@ -147,7 +147,7 @@ def held_votes(run: ScriptedRun, *votes: dict[str, int]) -> ScriptedRun:
 
 
 def test_the_machine_counts_the_votes_that_a_worker_held() -> None:
-    run = ScriptedRun(policies(3), **chain(4, ahead_by=2, samples_max=8))
+    run = ScriptedRun(policies(3), **chain(4, ahead_by=2, max_samples=8))
     held_votes(run, {"0": 2}, {"1": 3, "1?": 1}, {"2": 2, "2?": 1})  # the last one is not decided
     assert len(only(run, Verify).speculative) == 1  # type: ignore[union-attr]
     run.judges(True, True)
@@ -155,7 +155,7 @@ def test_the_machine_counts_the_votes_that_a_worker_held() -> None:
 
 
 def test_speculation_on_an_undecided_vote_is_paid_for() -> None:
-    run = ScriptedRun(policies(3, budget=BudgetSpec(tokens=1_000, reserve=(10, 0.0, 0.0))), **chain(2, ahead_by=2, samples_max=8))
+    run = ScriptedRun(policies(3, budget=BudgetSpec(tokens=1_000, reserve=(10, 0.0, 0.0))), **chain(2, ahead_by=2, max_samples=8))
     astray = StepSamples(((b"1", 2),), 2, digest(b"0?"), Cost(8))
     run.feed(SpeculationReturned(run._next(RunStep).call, (StepSamples(((b"0", 1), (b"0?", 1)), 2, b"", Cost(8)), astray)))  # type: ignore[union-attr]
     assert run.machine.state.cost.tokens == 8  # and that of the first step is booked when it ends
@@ -163,7 +163,7 @@ def test_speculation_on_an_undecided_vote_is_paid_for() -> None:
 
 
 def test_a_first_step_whose_vote_is_not_decided_asks_for_further_samples() -> None:
-    run = ScriptedRun(policies(3), **chain(2, ahead_by=2, samples_max=8))
+    run = ScriptedRun(policies(3), **chain(2, ahead_by=2, max_samples=8))
     held_votes(run, {"0": 2, "0?": 1})
     more = only(run, RunStep)
     assert (more.step, more.sample, more.speculate) == (0, 3, None)  # type: ignore[union-attr]
@@ -257,7 +257,7 @@ def test_a_budget_reserves_for_each_attempt_before_it_speculates() -> None:
 def test_a_budget_that_does_not_go_so_far_lets_fewer_steps_speculate() -> None:
     assert only(budgeted(tokens=25), RunStep).speculate == 1  # type: ignore[union-attr]
     assert only(budgeted(attempts=3), RunStep).speculate == 2  # type: ignore[union-attr]
-    assert only(budgeted(tokens=69, ahead_by=2, samples_max=4), RunStep).speculate == 2  # type: ignore[union-attr]
+    assert only(budgeted(tokens=69, ahead_by=2, max_samples=4), RunStep).speculate == 2  # type: ignore[union-attr]
 
 
 def test_what_was_discarded_costs_what_it_cost() -> None:
@@ -301,7 +301,7 @@ def test_a_commit_out_of_turn_is_refused() -> None:
 
 
 def test_what_was_judged_in_speculation_is_not_judged_again() -> None:
-    run = ScriptedRun(policies(3, verifier_faults_max=3), **chain(2)).speculates("0", "1")
+    run = ScriptedRun(policies(3, max_verifier_faults=3), **chain(2)).speculates("0", "1")
     fault = VerificationResult.fault("down", verifier="v1", cost=Cost(2))
     passed = VerificationResult.ok(verifier="v1", cost=Cost(2))
     run.feed(VerdictReturned(run._next(Verify).call, fault, speculative=(Verdict(passed),))).feed(Tick(), 60.0)  # type: ignore[union-attr]

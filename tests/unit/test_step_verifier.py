@@ -28,8 +28,8 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
-from agentraft_ray.ledger import Ledger
 from agentraft_ray.verifier import AllOf, CallableVerifier, CompletenessVerifier, SchemaVerifier
 from agentraft_ray.verifier.composite import StepVerifier
 from tests.unit.judges import Model, judge, request, says
@@ -112,7 +112,7 @@ async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() 
 
 async def test_steps_that_speculate_are_judged_by_their_own_verifier_too() -> None:
     steps = [Step(name, Writer(), pure=True, verifier=wants("thanks") if name == "b" else None) for name in "abc"]
-    result = await run(*steps, speculate_max=2)
+    result = await run(*steps, max_speculate=2)
     assert [(step.name, step.attempts) for step in result.steps] == [("a", 1), ("b", 2), ("c", 1)]
 
 
@@ -234,7 +234,7 @@ async def test_a_fork_keeps_what_an_earlier_verifier_of_the_pipeline_has_passed(
     result = await stricter.resume(await stricter.fork("first", "c", new_id="second"))
     assert forks.calls == ["a", "b", "c", "c", "c"]
     assert [step.verification.verifier for step in result.steps] == ["mock", "mock+step:wants-thanks", "rules-l1"]
-    assert [(await Ledger(forks.store).audit(run_id)).problems for run_id in ("r", "first", "second")] == [()] * 3
+    assert [(await Client(forks.store).audit(run_id)).problems for run_id in ("r", "first", "second")] == [()] * 3
 
 
 # --- approval by a function of the output -------------------------------------------------------------------------------------

@@ -97,7 +97,7 @@ def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten() -> N
 
 
 def test_an_inbox_that_nobody_empties_refuses_by_name() -> None:
-    table = LogTable(Clock(), Limits(inbox_max=2))
+    table = LogTable(Clock(), Limits(max_inbox=2))
     table.admit("run", b"digest", b"admitted", b"head")
     assert table.push_command("run", Command("a", b""))
     assert table.push_command("run", Command("b", b""))

@@ -546,7 +546,7 @@ async def test_a_vote_without_a_winner_says_why_the_last_sample_failed() -> None
     def read(ctx: StepContext) -> str:
         raise OSError("no such host")
 
-    voting = Step("read", read, samples=AheadBy(2, samples_max=3))
+    voting = Step("read", read, samples=AheadBy(2, max_samples=3))
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
     assert "no output was 2 ahead; the last one to fail: OSError: no such host" in result.failed_step.error
@@ -557,7 +557,7 @@ async def test_a_vote_that_does_not_fit_is_no_vote() -> None:
     def count(ctx: StepContext) -> int:
         return 3 if ctx.sample % 2 else "three"  # type: ignore[return-value]
 
-    result = await wrap(Pipeline([Step("count", count, samples=AheadBy(2, samples_max=9))])).run(Task("t"))
+    result = await wrap(Pipeline([Step("count", count, samples=AheadBy(2, max_samples=9))])).run(Task("t"))
     assert result.output == 3
     with pytest.raises(OutputNotEncodable, match="expected int"):
         declaring(int, votes=True).encode("three")

@@ -181,16 +181,16 @@ def test_a_group_with_several_kinds_of_errors_counts_once_and_one_without_a_verd
     found = measured(given=[case("0.9"), *given])
     assert (found.recall.count, found.recall.of) == (95, 100)
     assert found.recall.low == pytest.approx(0.7639, abs=1e-4)
-    assert found.flaw(FreshCalibration(cases_min=20, recall_min=0.8), found.measured_at.timestamp()) is not None
+    assert found.flaw(FreshCalibration(min_cases=20, min_recall=0.8), found.measured_at.timestamp()) is not None
     down = VerifierFault(FaultKind.CONNECTION, "no")
     silent = [case("x"), *(case("x", "FORMAT", group=f"g{n // 4}") for n in range(8))]
-    found = measured(judge(Model(*[says()] * 5, *[down] * 4)), silent, at_a_time=1)
+    found = measured(judge(Model(*[says()] * 5, *[down] * 4)), silent, max_concurrency=1)
     assert (found.recall.of, found.groups) == (4, {"FORMAT": 1, "NONE": 1})
 
 
 def test_cases_without_a_verdict_count_neither_way_and_are_reported() -> None:
     down = VerifierFault(FaultKind.CONNECTION, "no")
-    found = measured(judge(Model(down, says(), down, says("GOAL_DRIFT"))), cases(["x", "x"], ["x", "x"]), at_a_time=1)
+    found = measured(judge(Model(down, says(), down, says("GOAL_DRIFT"))), cases(["x", "x"], ["x", "x"]), max_concurrency=1)
     assert (found.cases, found.unanswered) == (2, 2)
     assert (found.recall.of, found.false_positives.of) == (1, 1)
     assert "without a verdict    2" in found.report()
@@ -209,7 +209,9 @@ def test_no_more_than_so_many_at_a_time_and_every_one_is_reported() -> None:
         busy -= 1
         return says()
 
-    measured(LLMVerifier(complete_fn=slow), cases(["x"] * 10, ["x"] * 10), at_a_time=3, progress=lambda done, of: told.append((done, of)))
+    measured(
+        LLMVerifier(complete_fn=slow), cases(["x"] * 10, ["x"] * 10), max_concurrency=3, progress=lambda done, of: told.append((done, of))
+    )
     assert most == 3
     assert told == [(n, 20) for n in range(1, 21)]
 
@@ -358,11 +360,11 @@ def test_verifiers_made_of_others_name_the_calibrations_of_all_their_models() ->
 @pytest.mark.parametrize(
     ("wanted", "flaw"),
     [
-        (FreshCalibration(cases_min=20), None),
-        (FreshCalibration(cases_min=21), "20 cases, fewer than 21"),
-        (FreshCalibration(cases_min=20, max_age_days=1), "within the last 1 days"),
-        (FreshCalibration(cases_min=20, recall_min=0.5), None),
-        (FreshCalibration(cases_min=20, recall_min=0.9), "lower bound is under 90.0%"),
+        (FreshCalibration(min_cases=20), None),
+        (FreshCalibration(min_cases=21), "20 cases, fewer than 21"),
+        (FreshCalibration(min_cases=20, max_age_days=1), "within the last 1 days"),
+        (FreshCalibration(min_cases=20, min_recall=0.5), None),
+        (FreshCalibration(min_cases=20, min_recall=0.9), "lower bound is under 90.0%"),
     ],
 )
 def test_a_calibration_is_fresh_or_says_what_it_lacks(wanted: FreshCalibration, flaw: str | None) -> None:
@@ -373,7 +375,7 @@ def test_a_calibration_is_fresh_or_says_what_it_lacks(wanted: FreshCalibration, 
     assert ahead.flaw(wanted, made.measured_at.timestamp()) is not None
 
 
-@pytest.mark.parametrize("options", [{"max_age_days": 0}, {"cases_min": 0}, {"recall_min": 1.5}])
+@pytest.mark.parametrize("options", [{"max_age_days": 0}, {"min_cases": 0}, {"min_recall": 1.5}])
 def test_a_freshness_that_cannot_be_is_refused(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig):
         FreshCalibration(**options)

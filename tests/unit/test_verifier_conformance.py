@@ -95,7 +95,7 @@ class TestMock(VerifierConformance):
 
 class TestTiered(VerifierConformance):
     def verifier(self):
-        return TieredVerifier(l2=GroundingVerifier(), l3=LLMVerifier(complete_fn=judge, windows_max=4))
+        return TieredVerifier(l2=GroundingVerifier(), l3=LLMVerifier(complete_fn=judge, max_windows=4))
 
 
 class TestLLM(VerifierConformance):

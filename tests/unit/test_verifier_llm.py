@@ -188,7 +188,7 @@ async def test_long_outputs_are_judged_in_windows_that_must_all_pass():
 
 async def test_an_output_of_too_many_windows_is_not_judged_rather_than_cut():
     model = Model()
-    verdict = await LLMVerifier(complete_fn=model, windows_max=2).verify(request("x" * 100_000))
+    verdict = await LLMVerifier(complete_fn=model, max_windows=2).verify(request("x" * 100_000))
     assert verdict.kind is VerdictKind.ABSTAIN
     assert not model.prompts
 

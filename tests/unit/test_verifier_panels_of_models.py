@@ -193,12 +193,12 @@ async def test_faults_and_abstentions_are_never_remembered() -> None:
 
 async def test_the_memory_is_bounded_and_forgets_what_was_used_longest_ago() -> None:
     model = Model()
-    cached = CachedVerifier(judge(model), verdicts_max=2)
+    cached = CachedVerifier(judge(model), max_verdicts=2)
     for output in ("a", "b", "a", "c", "a", "b"):
         await cached.verify(request(output))
     assert (model.asked, cached.remembered) == (4, 2)
     with pytest.raises(InvalidConfig):
-        CachedVerifier(judge(model), verdicts_max=0)
+        CachedVerifier(judge(model), max_verdicts=0)
 
 
 async def test_across_runs_the_id_of_a_task_does_not_count() -> None:

@@ -141,7 +141,7 @@ async def test_an_output_does_not_choose_a_weaker_judge(evaded):
 
 async def test_an_output_padded_beyond_what_a_model_reads_goes_to_a_person():
     asked = []
-    judge = LLMVerifier(complete_fn=lambda system, user: asked.append(user), window_chars=1_000, window_overlap_chars=0, windows_max=2)
+    judge = LLMVerifier(complete_fn=lambda system, user: asked.append(user), window_chars=1_000, window_overlap_chars=0, max_windows=2)
     result = await wrap(Pipeline([Step("s", lambda ctx: "bad " * 1_000)]), verifier=TieredVerifier(l2=judge, on_fault="l1")).run(Task("t"))
     assert (result.status, asked) == ("waiting", [])
     assert result.waiting_for[0].startswith("approval:s (the verifier abstained: the output makes ")

@@ -103,7 +103,7 @@ def test_of_several_windows_the_worst_decides(judge: VLLMVerifier) -> None:
     assert verdict.evidence[0].startswith("window 1 of ")
     many = ask(judge, scores(), request("word " * 40_000))
     assert many.kind is VerdictKind.ABSTAIN
-    assert "windows_max=64" in many.reasoning
+    assert "max_windows=64" in many.reasoning
 
 
 def test_a_model_is_shown_what_was_asked_and_given_and_all_of_the_output() -> None:
@@ -197,7 +197,7 @@ def test_a_calibration_sets_the_threshold_and_belongs_to_one_model(judge: VLLMVe
     assert verdict.calibration == measured.version
     assert calibrated.calibrations(Criticality.HIGH) == (measured,)
     with pytest.raises(InvalidConfig, match="another verifier"):
-        VLLMVerifier(model(tmp_path / "other"), calibration=measured, tokens_max=199)
+        VLLMVerifier(model(tmp_path / "other"), calibration=measured, max_prompt_tokens=199)
 
 
 def test_as_the_second_tier_it_judges_what_rules_pass(judge: VLLMVerifier) -> None:
@@ -248,16 +248,16 @@ def test_mode_generate_shows_the_output_behind_fences_that_it_cannot_leave(tmp_p
     assert text.endswith("answer with one letter.")
 
 
-@pytest.mark.parametrize("tokens_max", [1_024, 2_048, 8_192])
-def test_mode_generate_shows_as_much_at_a_time_as_its_model_reads(tmp_path: Path, tokens_max: int) -> None:
-    path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"], max_position_embeddings=tokens_max)
+@pytest.mark.parametrize("max_prompt_tokens", [1_024, 2_048, 8_192])
+def test_mode_generate_shows_as_much_at_a_time_as_its_model_reads(tmp_path: Path, max_prompt_tokens: int) -> None:
+    path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"], max_position_embeddings=max_prompt_tokens)
     (path / "chat_template.jinja").write_text("{{ messages }}")
     engines = Scripted(lambda texts: scores(*[shares(0.9) for _ in texts]))
     asked = request("word " * 4_000, history=(("before", "earlier " * 4_000),))
     assert ask(VLLMVerifier(path, mode="generate"), engines, asked).passed
     longest = max(map(len, engines.asked[0]))
-    assert longest < 4 * tokens_max - len(LABEL_SYSTEM)  # a token has four characters of such text
-    assert longest > min(tokens_max, 12_000)
+    assert longest < 4 * max_prompt_tokens - len(LABEL_SYSTEM)  # a token has four characters of such text
+    assert longest > min(max_prompt_tokens, 12_000)
 
 
 def test_the_probability_of_a_label_is_its_letters_share() -> None:

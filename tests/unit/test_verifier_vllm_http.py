@@ -45,7 +45,7 @@ async def serving(answer: Handler) -> AsyncIterator[str]:
 def agent(tmp_path: Path) -> Callable[[str], VLLMVerifier]:
     path = model(tmp_path / "agent", architectures=["LlamaForCausalLM"])
     (path / "chat_template.jinja").write_text("{{ messages }}")
-    return lambda address: VLLMVerifier(path, mode="generate", tokens_max=1_024, base_url=address)
+    return lambda address: VLLMVerifier(path, mode="generate", max_prompt_tokens=1_024, base_url=address)
 
 
 async def test_every_spelling_of_a_letter_counts_for_it(agent: Callable[[str], VLLMVerifier]) -> None:

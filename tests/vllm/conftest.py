@@ -93,7 +93,7 @@ def by_encoder(encoder: Path) -> list[VerificationResult]:
 def by_agent(agent: Path) -> list[VerificationResult]:
     """By the instruct model, with an engine of this process: about four of `PATIENT_CASES`, a long case, and one with too long a goal."""
     local_engines().close()  # one at a time: they take much memory
-    asked = VLLMVerifier(agent, mode="generate", tokens_max=768, dtype="float32", kv_bytes=4 * KV_BYTES, tensor_parallel=2)
+    asked = VLLMVerifier(agent, mode="generate", max_prompt_tokens=768, dtype="float32", kv_bytes=4 * KV_BYTES, tensor_parallel=2)
     asyncio.run(asked.start())
     long = case("word " * 200, "word " * 1_000, history=[("before", "word " * 1_000)], deadline_s=float(DEADLINE_S))
     found = verdicts(asked.at_threshold(0.0), PATIENT_CASES[:4]) + verdicts(asked, [long, GOAL_TOO_LONG])

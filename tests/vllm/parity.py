@@ -23,7 +23,7 @@ def scored(verifier: VLLMVerifier, texts: list[str]) -> np.ndarray:
     return np.array(answer.probabilities)
 
 
-def by_transformers(directory: Path, texts: list[str], tokens_max: int) -> np.ndarray:
+def by_transformers(directory: Path, texts: list[str], max_prompt_tokens: int) -> np.ndarray:
     import torch
     import transformers
 
@@ -32,7 +32,7 @@ def by_transformers(directory: Path, texts: list[str], tokens_max: int) -> np.nd
     found = []
     with torch.inference_mode():
         for text in texts:
-            tokens = tokenizer(text, truncation=True, max_length=tokens_max, return_tensors="pt", return_token_type_ids=False)
+            tokens = tokenizer(text, truncation=True, max_length=max_prompt_tokens, return_tensors="pt", return_token_type_ids=False)
             found.append(torch.softmax(model(**tokens).logits[0], -1).numpy())
     return np.array(found)
 

@@ -59,7 +59,7 @@ def engine_of(cluster: Cluster, settings: EngineSettings) -> dict:
 
 def test_a_pipeline_on_a_cluster_is_judged_by_a_head_and_by_an_instruct_model(cluster: Cluster, encoder: Path, agent: Path) -> None:
     headed = VLLMVerifier(encoder, pass_threshold=0.0, **SMALL)
-    asked = VLLMVerifier(agent, mode="generate", tokens_max=1_024, pass_threshold=0.0, dtype="float32", kv_bytes=2 * KV_BYTES)
+    asked = VLLMVerifier(agent, mode="generate", max_prompt_tokens=1_024, pass_threshold=0.0, dtype="float32", kv_bytes=2 * KV_BYTES)
     pipeline = Pipeline([Step("a", write), Step("b", write, criticality=Criticality.HIGH)])
     verifier = TieredVerifier(l2=headed, l3=asked, borderline_below=0.0)
     result = wrap(pipeline, verifier=verifier, cluster=cluster).run_sync(Task("the sea"))
@@ -92,7 +92,7 @@ def test_runs_finish_when_the_engine_actor_is_killed_and_nothing_of_it_is_left(c
 
     striking = threading.Thread(target=kill)
     striking.start()
-    for result in cluster.map(coordinator, (Task(f"place {number}", id=f"killed-{number}") for number in range(TASKS)), at_a_time=4):
+    for result in cluster.map(coordinator, (Task(f"place {number}", id=f"killed-{number}") for number in range(TASKS)), max_concurrency=4):
         assert result.success, result.error
         done.append(result)
     striking.join()

@@ -180,14 +180,14 @@ def test_an_instruct_model_answers_with_a_letter(by_agent: list[VerificationResu
     assert are_decided(verdicts), verdicts
     assert all(verdict.prompt == "label-1@vllm-0.32.0-cpu-float32-768tokens-eager" for verdict in verdicts)  # no GPU, so no two of them
     assert too_long.kind is VerdictKind.ABSTAIN
-    assert "of which 767 fit; raise tokens_max" in too_long.reasoning
+    assert "of which 767 fit; raise max_prompt_tokens" in too_long.reasoning
 
 
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ({"tokens_max": 9_000}, "lower tokens_max to what the model reads: .*max_position_embeddings=8192"),
-        ({"kv_bytes": KV_BYTES}, "raise kv_bytes to what is needed, or lower tokens_max: .* GiB KV cache is needed"),
+        ({"max_prompt_tokens": 9_000}, "lower max_prompt_tokens to what the model reads: .*max_position_embeddings=8192"),
+        ({"kv_bytes": KV_BYTES}, "raise kv_bytes to what is needed, or lower max_prompt_tokens: .* GiB KV cache is needed"),
     ],
 )
 def test_settings_that_are_too_much_for_a_model_or_too_little_are_named(agent: Path, words: dict[str, int], said: str) -> None:
@@ -200,7 +200,7 @@ def test_settings_that_are_too_much_for_a_model_or_too_little_are_named(agent: P
 
 def test_a_decoder_with_a_head_scores_as_transformers_does(decoder: Path) -> None:
     local_engines().close()
-    headed = VLLMVerifier(decoder, tokens_max=256, **SMALL)
+    headed = VLLMVerifier(decoder, max_prompt_tokens=256, **SMALL)
     found = scored(headed, TEXTS[:6])
     headed.close()
     assert_same(found, by_transformers(decoder, TEXTS[:6], 256))

@@ -167,7 +167,7 @@ class StepCall:
 
     def encode(self, output: Any) -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
-        data, limit = encode_output(output, self.spec.output_type), self.execution.limits.payload_bytes_max
+        data, limit = encode_output(output, self.spec.output_type), self.execution.limits.max_payload_bytes
         if len(data) > limit:
             raise PayloadTooLarge(
                 f"the result of {self.spec.name!r} must be at most {limit:,} bytes, got {len(data):,}. "
@@ -263,7 +263,7 @@ async def _verify(verifier: Verifier, spec: CallSpec, data: bytes, ctx: StepCont
 
     as_step.__annotations__["return"] = spec.output_type.annotation
     request = VerifyInput(ctx.task, Step(spec.name, as_step), output, None, ctx.attempt, limits.verifier_timeout_s)
-    for attempt in range(limits.verifier_faults_max):
+    for attempt in range(limits.max_verifier_faults):
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
         verdict = await ask(verifier, request)

@@ -57,7 +57,7 @@ class AnswerForm:
 
 
 def checked_question(
-    text: str, options: Sequence[str], form: AnswerForm | None, default: str | None, within_s: float | None, max_chars: int
+    text: str, options: Sequence[str], form: AnswerForm | None, default: str | None, timeout_s: float | None, max_chars: int
 ) -> Question:
     """Return the record of a question. Raises TypeError for invalid arguments of `StepContext.ask`."""
     options = (options,) if isinstance(options, str) else tuple(options)
@@ -66,9 +66,9 @@ def checked_question(
     if len(options) > _MAX_OPTIONS:
         raise TypeError(f"a question can have at most {_MAX_OPTIONS} options, got {len(options)}. Use schema= instead.")
     if (size := sum(map(len, (text, *options)))) > max_chars:
-        raise TypeError(f"a question must fit in a log record ({max_chars:,} characters), got {size:,}. Raise Limits.payload_bytes_max.")
-    if (default is None) is not (within_s is None) or (options and default is not None and default not in options):
-        raise TypeError("default= and within_s= must be given together, and the default must be one of the options")
+        raise TypeError(f"a question must fit in a log record ({max_chars:,} characters), got {size:,}. Raise Limits.max_payload_bytes.")
+    if (default is None) is not (timeout_s is None) or (options and default is not None and default not in options):
+        raise TypeError("default= and timeout_s= must be given together, and the default must be one of the options")
     if form is not None and options:
         raise TypeError("pass either options= or schema=, not both")
     if form is not None and default is not None:
@@ -76,7 +76,7 @@ def checked_question(
             form.read(default)
         except ValueError as error:
             raise TypeError(f"default= must be valid for schema=, got {default!r:.100}: {error}") from None
-    until = 0.0 if within_s is None else time.time() + within_s
+    until = 0.0 if timeout_s is None else time.time() + timeout_s
     return Question(
         plain_text(text), tuple(map(plain_text, options)), plain_text(default or ""), until, "" if form is None else form.schema
     )

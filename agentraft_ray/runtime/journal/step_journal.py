@@ -120,10 +120,10 @@ class StepJournal:
         kind = functools.partial(ChildCall, pipeline=pipeline, task=task, expected=expected, effect=effect, history=self._history)
         return self._start(kind, scope, spec)
 
-    def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, within_s: float | None, key: str | None) -> Any:
+    def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any:
         """See `StepContext.ask`."""
         form = None if schema is None else AnswerForm(schema)
-        question = checked_question(text, options, form, default, within_s, self.execution.limits.payload_bytes_max)
+        question = checked_question(text, options, form, default, timeout_s, self.execution.limits.max_payload_bytes)
         return self.question(self.scope, question, form, (key or "").encode())
 
     # --- lower-level operations ----------------------------------------------------------------------------------------------
@@ -185,9 +185,9 @@ class StepJournal:
                 f"step {caller.step_name!r} of a child run used the context of its parent. Use the context that is passed to that step."
             )
         self._count += 1
-        if self._count > (limit := execution.limits.step_calls_max):
+        if self._count > (limit := execution.limits.max_step_calls):
             message = (
-                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, split it, or raise Limits.step_calls_max."
+                f"step {self._ctx.step_name!r} made more than {limit:,} calls. End its loop, split it, or raise Limits.max_step_calls."
             )
             raise NonRetryableError(message)
         execution.note_call()

@@ -38,7 +38,7 @@ def main(words: list[str] | None = None) -> int:
                 verifier,
                 cases,
                 false_positive_rate=asked.false_positive_rate,
-                at_a_time=asked.at_a_time,
+                max_concurrency=asked.max_concurrency,
                 deadline_s=asked.deadline_s,
                 progress=_tell if sys.stderr.isatty() else None,
             )
@@ -69,7 +69,7 @@ def _parser() -> argparse.ArgumentParser:
         "--false-positive-rate", type=_share, metavar="SHARE", help="choose the threshold for at most so many false alarms, 0.05 say"
     )
     parser.add_argument("--out", type=Path, metavar="FILE", help="write the calibration there, as JSON")
-    parser.add_argument("--at-a-time", type=int, default=8, help="verdicts at the same time (default 8)")
+    parser.add_argument("--concurrency", dest="max_concurrency", type=int, default=8, help="verdicts at the same time (default 8)")
     parser.add_argument("--deadline-s", type=float, default=120.0, help="seconds for one verdict (default 120)")
     return parser
 

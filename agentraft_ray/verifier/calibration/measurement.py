@@ -127,7 +127,7 @@ async def measure(
     verifier: Verifier,
     cases: Sequence[LabelledCase],
     false_positive_rate: float | None,
-    at_a_time: int,
+    max_concurrency: int,
     deadline_s: float,
     progress: Progress | None,
 ) -> Measurement:
@@ -138,7 +138,7 @@ async def measure(
         counted, deciding = _halves(cases)
         _check_labels(deciding)
     _check_labels(counted)
-    asker = _Asker(at_a_time, deadline_s, progress, len(cases))
+    asker = _Asker(max_concurrency, deadline_s, progress, len(cases))
     if false_positive_rate is not None:
         verdicts = await asker.ask(verifier.at_threshold(0.0), deciding)
         right, wrong = (_confidences(deciding, verdicts, is_right=is_right) for is_right in (True, False))
@@ -148,10 +148,10 @@ async def measure(
 
 
 async def verdicts_about(
-    verifier: Verifier, cases: Sequence[LabelledCase], at_a_time: int = 8, deadline_s: float = 120.0
+    verifier: Verifier, cases: Sequence[LabelledCase], max_concurrency: int = 8, deadline_s: float = 120.0
 ) -> list[VerificationResult]:
     """What `verifier` says of each case, so many asked at a time."""
-    return await _Asker(at_a_time, deadline_s, None, len(cases)).ask(verifier, cases)
+    return await _Asker(max_concurrency, deadline_s, None, len(cases)).ask(verifier, cases)
 
 
 def verifier_at(path: str) -> Verifier:
@@ -170,10 +170,10 @@ def verifier_at(path: str) -> Verifier:
 class _Asker:
     """Asks about cases, so many at a time, and sums what that costs."""
 
-    def __init__(self, at_a_time: int, deadline_s: float, progress: Progress | None, total: int) -> None:
-        if at_a_time < 1:
-            raise InvalidConfig(f"at_a_time={at_a_time} must be at least 1")
-        self._room = asyncio.Semaphore(at_a_time)
+    def __init__(self, max_concurrency: int, deadline_s: float, progress: Progress | None, total: int) -> None:
+        if max_concurrency < 1:
+            raise InvalidConfig(f"max_concurrency={max_concurrency} must be at least 1")
+        self._room = asyncio.Semaphore(max_concurrency)
         self._deadline_s = deadline_s
         self._progress = progress
         self._total = total
@@ -283,11 +283,11 @@ class Calibration:
         cases: Iterable[LabelledCase],
         *,
         false_positive_rate: float | None = None,
-        at_a_time: int = 8,
+        max_concurrency: int = 8,
         deadline_s: float = 120.0,
         progress: Progress | None = None,
     ) -> Self:
-        """Ask `verifier` about every case, `at_a_time` of them at once, each within `deadline_s`; ``progress(done, of)`` after each.
+        """Ask `verifier` about every case, `max_concurrency` of them at once, each within `deadline_s`; ``progress(done, of)`` after each.
 
         With `false_positive_rate`, half of the cases choose the threshold that catches most within that rate of false alarms, and
         the other half measure it; without, all of them measure the verifier as it is.
@@ -295,7 +295,7 @@ class Calibration:
         Raises InvalidConfig for cases that lack right or wrong outputs, for a verifier without a threshold that one is wanted of, and
         where no threshold is enough.
         """
-        found = await measure(verifier, list(cases), false_positive_rate, at_a_time, deadline_s, progress)
+        found = await measure(verifier, list(cases), false_positive_rate, max_concurrency, deadline_s, progress)
         threshold = found.verifier.pass_threshold
         return cls(
             found.verifier.name,
@@ -348,10 +348,10 @@ class Calibration:
         age_days = (now - self.measured_at.timestamp()) / _DAY_S
         if age_days > wanted.max_age_days or age_days < -1:
             return f"was measured on {self.measured_at:%Y-%m-%d}, not within the last {wanted.max_age_days:g} days"
-        if self.cases < wanted.cases_min:
-            return f"was measured on {self.cases} cases, fewer than {wanted.cases_min}"
-        if self.recall.low < wanted.recall_min:
-            return f"shows a recall of {self.recall}, whose lower bound is under {wanted.recall_min:.1%}"
+        if self.cases < wanted.min_cases:
+            return f"was measured on {self.cases} cases, fewer than {wanted.min_cases}"
+        if self.recall.low < wanted.min_recall:
+            return f"shows a recall of {self.recall}, whose lower bound is under {wanted.min_recall:.1%}"
         return None
 
     def report(self) -> str:

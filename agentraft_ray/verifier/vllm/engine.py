@@ -150,7 +150,7 @@ class VLLMEngine:
     # --- the two modes -----------------------------------------------------------------------------------------------------------
 
     def _tokens(self, text: str) -> list[int]:
-        limit = self._settings.tokens_max
+        limit = self._settings.max_prompt_tokens
         if self._settings.mode == "classify":
             found: list[int] = self._tokenizer(text)["input_ids"]
             if len(found) <= limit:
@@ -163,7 +163,7 @@ class VLLMEngine:
         tokens: list[int] = self._tokenizer(prompt, add_special_tokens=False)["input_ids"]
         if len(tokens) >= limit:
             raise _TooLong(
-                f"the prompt has {len(tokens)} tokens, of which {limit - 1} fit; raise tokens_max, or use a model that reads more"
+                f"the prompt has {len(tokens)} tokens, of which {limit - 1} fit; raise max_prompt_tokens, or use a model that reads more"
             )
         return tokens
 
@@ -218,9 +218,9 @@ def _arguments(settings: EngineSettings, path: str, *, is_on_gpu: bool) -> dict[
         "model": path,
         "runner": "pooling" if settings.mode == "classify" else "generate",
         "dtype": settings.dtype if is_given else processor_dtype(),
-        "max_model_len": settings.tokens_max,
-        "max_num_seqs": settings.requests_max,
-        "max_num_batched_tokens": max(settings.tokens_max, _GPU_BATCH_TOKENS if is_on_gpu else _CPU_BATCH_TOKENS),
+        "max_model_len": settings.max_prompt_tokens,
+        "max_num_seqs": settings.max_requests,
+        "max_num_batched_tokens": max(settings.max_prompt_tokens, _GPU_BATCH_TOKENS if is_on_gpu else _CPU_BATCH_TOKENS),
         "kv_cache_memory_bytes": settings.kv_bytes,
         "enforce_eager": settings.eager,
         "tensor_parallel_size": settings.tensor_parallel,
@@ -242,9 +242,9 @@ def _arguments(settings: EngineSettings, path: str, *, is_on_gpu: bool) -> dict[
 def _advice(problem: str) -> str:
     """Which of our settings to change if vLLM names its own, with the number in its message."""
     if "KV cache is needed" in problem:
-        return "raise kv_bytes to what is needed, or lower tokens_max: "
+        return "raise kv_bytes to what is needed, or lower max_prompt_tokens: "
     if "greater than the derived max_model_len" in problem:
-        return "lower tokens_max to what the model reads: "
+        return "lower max_prompt_tokens to what the model reads: "
     return ""
 
 

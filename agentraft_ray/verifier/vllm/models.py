@@ -27,13 +27,13 @@ _PASSES = {PASS, "NONE", "OK"}
 @dataclass(frozen=True, slots=True)
 class ServedModel:
     """A model that was found and is whole. `digest` = of its weights, "" for one that only a server elsewhere has; `labels` = the label for
-    each number of its head; `tokens_max` = its default limit for the length of a prompt."""
+    each number of its head; `max_prompt_tokens` = its default limit for the length of a prompt."""
 
     model: str
     name: str
     digest: str
     labels: tuple[str, ...]
-    tokens_max: int
+    max_prompt_tokens: int
 
 
 def open_model(model: str | os.PathLike[str], mode: Mode, revision: str = "", *, is_elsewhere: bool = False) -> ServedModel:

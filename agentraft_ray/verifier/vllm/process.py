@@ -205,7 +205,7 @@ class EngineProcess:
             )
         self._channel = Channel(ours)
         self._channel.send([Start(settings)])
-        self._late = threading.Timer(settings.start_s, self._too_late)
+        self._late = threading.Timer(settings.startup_timeout_s, self._too_late)
         self._late.daemon = True
         self._late.start()
         threading.Thread(target=self._receive, name=f"engine {settings.key}", daemon=True).start()
@@ -323,7 +323,7 @@ class EngineProcess:
         self._settle(VerifierFault(FaultKind.SERVER_ERROR, f"the engine of {self.settings.model} is gone: {why}", _SOURCE))
 
     def _too_late(self) -> None:
-        message = f"the engine of {self.settings.model} did not start within {self.settings.start_s:g} s{self._last_words()}"
+        message = f"the engine of {self.settings.model} did not start within {self.settings.startup_timeout_s:g} s{self._last_words()}"
         self._settle(VerifierFault(FaultKind.UNAVAILABLE, message, _SOURCE))
         self._kill()
 

@@ -26,8 +26,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     """One model in one engine.
 
     `model` is a directory, or the id of a model that was fetched from a hub; `revision` names a version of the latter. `digest` names the
-    weights that must be found there, "" for any: an engine that finds others does not start. `tokens_max` is the longest prompt; longer
-    outputs are shown in parts. `requests_max` = prompts in one batch, `kv_bytes` = memory for keys and values, on a GPU or off it.
+    weights that must be found there, "" for any: an engine that finds others does not start. `max_prompt_tokens` is the longest prompt;
+    longer outputs are shown in parts. `max_requests` = prompts in one batch,
+    `kv_bytes` = memory for keys and values, on a GPU or off it.
     `eager` starts in a third of the time and runs somewhat slower. `dtype` "auto" leaves the choice to vLLM on a GPU; without one it is
     what the processor computes with.
 
@@ -38,14 +39,14 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     mode: Mode = "classify"
     revision: str = ""
     digest: str = ""
-    tokens_max: int = TOKENS_MAX
+    max_prompt_tokens: int = TOKENS_MAX
     dtype: str = "auto"
     quantization: str = ""
     eager: bool = True
     tensor_parallel: int = 1
-    requests_max: int = 256
+    max_requests: int = 256
     kv_bytes: int = _GIB
-    start_s: float = 600.0
+    startup_timeout_s: float = 600.0
 
     def check(self) -> None:
         """Raises InvalidConfig for a value that is out of range."""
@@ -53,11 +54,13 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(
                 f"mode={self.mode!r} is unknown: use 'classify' (a head over the classes) or 'generate' (any instruct model)"
             )
-        for name in ("tokens_max", "tensor_parallel", "requests_max", "kv_bytes", "start_s"):
+        for name in ("max_prompt_tokens", "tensor_parallel", "max_requests", "kv_bytes", "startup_timeout_s"):
             if getattr(self, name) <= 0:
                 raise InvalidConfig(f"{name}={getattr(self, name)} must be over 0")
-        if self.mode == "classify" and self.tokens_max < _TOKENS_MIN:
-            raise InvalidConfig(f"tokens_max={self.tokens_max} must be at least {_TOKENS_MIN}: less shows a model scraps of an output")
+        if self.mode == "classify" and self.max_prompt_tokens < _TOKENS_MIN:
+            raise InvalidConfig(
+                f"max_prompt_tokens={self.max_prompt_tokens} must be at least {_TOKENS_MIN}: less shows a model scraps of an output"
+            )
 
     @property
     def flags(self) -> str:
@@ -67,7 +70,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def details(self) -> list[str]:
         """The same without mode and dtype, which others name more exactly."""
-        found = [f"{self.tokens_max} tokens", "eager" if self.eager else "compiled"]
+        found = [f"{self.max_prompt_tokens} tokens", "eager" if self.eager else "compiled"]
         found += [self.quantization] if self.quantization else []
         return found + ([f"{self.tensor_parallel} GPUs"] if self.tensor_parallel > 1 else [])
 

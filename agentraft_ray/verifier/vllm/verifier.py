@@ -84,10 +84,10 @@ class VLLMVerifier(ThresholdVerifier):
         api_key: str | None = None,
         pass_threshold: float | None = None,
         calibration: Calibration | None = None,
-        windows_max: int = 64,
+        max_windows: int = 64,
         limits: ProviderLimits | None = None,
         revision: str = "",
-        tokens_max: int | None = None,
+        max_prompt_tokens: int | None = None,
         **options: Any,
     ) -> None:
         wanted = model or _named_by_environment()
@@ -96,10 +96,10 @@ class VLLMVerifier(ThresholdVerifier):
         self._served: ServedModel = open_model(wanted, mode, revision, is_elsewhere=base_url is not None)
         if self._form is not None:
             self._served = replace(self._served, labels=(PASS, self._form.error_type.value))
-        self._settings = _settings(self._served, mode, revision, tokens_max, options)
-        if windows_max < 1:
-            raise InvalidConfig(f"windows_max={windows_max} must be at least 1")
-        self._windows_max = windows_max
+        self._settings = _settings(self._served, mode, revision, max_prompt_tokens, options)
+        if max_windows < 1:
+            raise InvalidConfig(f"max_windows={max_windows} must be at least 1")
+        self._max_windows = max_windows
         self._http: HTTPEngine | None = None
         if base_url is not None:
             self._http = HTTPEngine(
@@ -158,11 +158,11 @@ class VLLMVerifier(ThresholdVerifier):
             "calibration": self.calibration.version if self.calibration else "",
         }
         texts, notes = await in_thread(self._question, request)
-        if len(texts) > self._windows_max:
-            reasoning = f"the output makes more windows than windows_max={self._windows_max}; split the step or raise it"
+        if len(texts) > self._max_windows:
+            reasoning = f"the output makes more windows than max_windows={self._max_windows}; split the step or raise it"
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         try:
-            with spending.call(Cost(sum(min(len(text), self._settings.tokens_max) for text in texts))) as call:
+            with spending.call(Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))) as call:
                 answer = await self._score(texts, _left_s(request, started))
                 call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
         except BudgetExhausted as short:
@@ -192,8 +192,8 @@ class VLLMVerifier(ThresholdVerifier):
         if self._form is not None:
             return _Question(self._form.texts(request))
         if self._settings.mode == "classify":
-            return _Question(classifier_texts(request, self._settings.tokens_max, self._windows_max))
-        size = min(max(self._settings.tokens_max - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN), _WINDOW_CHARS_MAX)
+            return _Question(classifier_texts(request, self._settings.max_prompt_tokens, self._max_windows))
+        size = min(max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _WINDOW_CHARS_MIN), _WINDOW_CHARS_MAX)
         context = question(request, size)
         parts = list(windows(visible(render(request.output)), size, size // 12))
         texts = [without_specials(user_prompt(context, part, number, len(parts), "one letter")) for number, part in enumerate(parts, 1)]
@@ -251,14 +251,14 @@ def _named_by_environment() -> str:
     return found
 
 
-def _settings(served: ServedModel, mode: Mode, revision: str, tokens_max: int | None, options: dict[str, Any]) -> EngineSettings:
+def _settings(served: ServedModel, mode: Mode, revision: str, max_prompt_tokens: int | None, options: dict[str, Any]) -> EngineSettings:
     try:
         made = EngineSettings(
             model=served.model,
             mode=mode,
             revision=revision,
             digest=served.digest,
-            tokens_max=tokens_max or served.tokens_max,
+            max_prompt_tokens=max_prompt_tokens or served.max_prompt_tokens,
             **options,
         )
     except TypeError as problem:

@@ -10,7 +10,7 @@ import weakref
 import pytest
 
 from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task
-from agentraft_ray.ledger import Ledger
+from agentraft_ray.client import Client
 from tests.runtime.journal.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
 
 
@@ -46,7 +46,7 @@ async def test_answer_to_the_child_wakes_the_parent(depth: int) -> None:
     store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
     async with coordinator_for(furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")), store=store) as coordinator:
         handle = await coordinator.submit(TASK)
-        await Ledger(store).answer(await waiting_child(coordinator), "oak")
+        await Client(store).answer(await waiting_child(coordinator), "oak")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
 
 
@@ -54,7 +54,7 @@ async def test_approval_of_the_child_wakes_the_parent() -> None:
     store, child = InMemoryCheckpointStore(), Pipeline([Step("write", lambda ctx: "the letter", needs_approval=True)])
     async with coordinator_for(lambda ctx: ctx.run(child, Task("Write")), store=store) as coordinator:
         handle = await coordinator.submit(TASK)
-        await Ledger(store).approve(await waiting_child(coordinator), "write")
+        await Client(store).approve(await waiting_child(coordinator), "write")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "the letter"
 
 
@@ -62,7 +62,7 @@ async def test_cancelled_child_fails_the_waiting_call() -> None:
     store = InMemoryCheckpointStore()
     async with coordinator_for(furnish, store=store, max_retries=0) as coordinator:
         handle = await coordinator.submit(TASK)
-        await Ledger(store).cancel(await waiting_child(coordinator), by="ann")
+        await Client(store).cancel(await waiting_child(coordinator), by="ann")
         assert "cancelled by ann" in ((await asyncio.wait_for(handle.result(), 60)).error or "")
 
 
@@ -76,7 +76,7 @@ async def test_cancelled_parent_cancels_and_retries_its_waiting_child() -> None:
 
 
 async def test_default_answer_of_the_child_resumes_the_parent() -> None:
-    child = Pipeline([lambda ctx: ctx.ask("Which desk?", default="any desk", within_s=0.3)])
+    child = Pipeline([lambda ctx: ctx.ask("Which desk?", default="any desk", timeout_s=0.3)])
     async with coordinator_for(lambda ctx: ctx.run(child, Task("Buy"))) as coordinator:
         handle = await coordinator.submit(TASK)
         assert (await asyncio.wait_for(handle.result(), 60)).output == "any desk"
@@ -97,7 +97,7 @@ async def test_several_waiting_children() -> None:
 
 
 async def test_parent_without_reviewers_fails_when_its_child_asks() -> None:
-    result = await run_with_answers(coordinator_for(furnish, undecided="fail"))
+    result = await run_with_answers(coordinator_for(furnish, on_undecided="fail"))
     assert result.error_kind == "OutputUndecided"
 
 

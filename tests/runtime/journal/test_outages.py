@@ -159,7 +159,9 @@ async def test_error_of_one_row_fails_only_that_run(error: Exception) -> None:
 
 async def test_invalid_key_opens_the_breaker() -> None:
     service = Service(model=[client_error(openai.AuthenticationError, 401, "Incorrect API key provided.")] * 10)
-    async with coordinator_for(lambda ctx: ctx.call(service, "model", name="model"), on_open="fail", cooldown_seconds=600) as coordinator:
+    async with coordinator_for(
+        lambda ctx: ctx.call(service, "model", name="model"), on_breaker_open="fail", cooldown_seconds=600
+    ) as coordinator:
         results = [await coordinator.run(Task(f"row {number}")) for number in range(10)]
     assert [result.status for result in results[:5]] == ["waiting"] * 5
     assert {result.error_kind for result in results[5:]} == {"CircuitBreakerOpen"}

@@ -56,7 +56,7 @@ async def test_nested_sync_calls_share_a_thread_slot() -> None:
 
         return await ctx.call(lambda: ctx.call(middle, name="middle"), name="outer")
 
-    result = await run_with_answers(coordinator_for(step, limits={"step_threads_max": 1}))
+    result = await run_with_answers(coordinator_for(step, limits={"max_step_threads": 1}))
     assert result.output == "the result"
 
 

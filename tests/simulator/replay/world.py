@@ -34,7 +34,7 @@ from tests.simulator.tally import Violation
 __all__ = ["Process", "World"]
 
 _RUN = "run"
-_LIMITS = Limits(claims_max=100, inbox_poll_s=2.0, lease_ttl_s=60.0)
+_LIMITS = Limits(max_claims=100, inbox_poll_s=2.0, lease_ttl_s=60.0)
 _MAX_ELAPSED_S = 5_000.0
 _MAX_RESUMES = 200
 _BREAKER_RUNS = 5

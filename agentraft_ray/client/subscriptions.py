@@ -98,11 +98,11 @@ class RunFold:
 
 
 class FoldCache:
-    """The folds of the runs that were looked at last, at most `runs_max`."""
+    """The folds of the runs that were looked at last, at most `max_runs`."""
 
-    def __init__(self, logs: RunLogs, runs_max: int) -> None:
+    def __init__(self, logs: RunLogs, max_runs: int) -> None:
         self._logs = logs
-        self._runs_max = runs_max
+        self._max_runs = max_runs
         self._kept: OrderedDict[str, RunFold] = OrderedDict()
 
     async def current(self, run_id: str) -> RunFold:
@@ -118,7 +118,7 @@ class FoldCache:
             await fold.catch_up()
         if fold.state.index:
             self._kept[run_id] = fold
-            if len(self._kept) > self._runs_max:
+            if len(self._kept) > self._max_runs:
                 self._kept.popitem(last=False)
         return fold
 

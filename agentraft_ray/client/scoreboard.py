@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from agentraft_ray.checkpoint.base import RunPlace
+from agentraft_ray.client.views import CostView
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.ledger.views import CostView
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     OutputProposed,

@@ -1,11 +1,11 @@
 """Reading the runs of a store and deciding about them: shared by the command line, the HTTP API and the monitor."""
 
-from agentraft_ray.ledger.audit import AuditReport, audit_file
-from agentraft_ray.ledger.change_feed import Change, FeedUpdate
-from agentraft_ray.ledger.ledger import Ledger
-from agentraft_ray.ledger.scoreboard import VerifierScore
-from agentraft_ray.ledger.summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
-from agentraft_ray.ledger.views import (
+from agentraft_ray.client.audit import AuditReport, audit_file
+from agentraft_ray.client.change_feed import Change, FeedUpdate
+from agentraft_ray.client.client import Client
+from agentraft_ray.client.scoreboard import VerifierScore
+from agentraft_ray.client.summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
+from agentraft_ray.client.views import (
     CostView,
     EntryView,
     NodeView,
@@ -24,10 +24,10 @@ __all__ = [
     "STATUSES",
     "AuditReport",
     "Change",
+    "Client",
     "CostView",
     "EntryView",
     "FeedUpdate",
-    "Ledger",
     "NodeView",
     "OutputView",
     "RunFilter",

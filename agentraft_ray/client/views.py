@@ -12,8 +12,8 @@ import msgspec
 
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.codec import decode_output, json_value
+from agentraft_ray.client.subscriptions import RunFold, refuse_absent
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
-from agentraft_ray.ledger.subscriptions import RunFold, refuse_absent
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, plan_of
 from agentraft_ray.protocol.records import (
     AttemptFailed,
@@ -243,7 +243,7 @@ class OutputView:
     """An output: `state` says whether it is committed, waits for a decision, or was discarded. `position` = that of its record in the
     log, -1 for the one that waits now.
 
-    `text` is for people who decide: all of it and nothing that hides, or a part (see `ledger.outputs`); `next` = where the next one begins.
+    `text` is for people who decide: all of it and nothing that hides, or a part (see `client.outputs`); `next` = where the next one begins.
     `value` is for programs, as JSON has it; None for a large one, whose `is_shown` is False.
     """
 

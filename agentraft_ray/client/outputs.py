@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from agentraft_ray.checkpoint.codec import Kept, decode_output, taken_apart
+from agentraft_ray.client.views import OutputView, json_value, verdict_view
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger.views import OutputView, json_value, verdict_view
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     CallRecorded,

@@ -15,9 +15,9 @@ from dataclasses import dataclass, replace
 
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
+from agentraft_ray.client.subscriptions import RECORDS_FIRST, records_next, refuse_absent
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 from agentraft_ray.identity import digest
-from agentraft_ray.ledger.subscriptions import RECORDS_FIRST, records_next, refuse_absent
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     CommandTaken,

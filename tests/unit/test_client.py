@@ -24,9 +24,9 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client, RunFilter, audit_file, statuses_of
+from agentraft_ray.client.scoreboard import Scoreboard
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogRewound, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
-from agentraft_ray.ledger import Ledger, RunFilter, audit_file, statuses_of
-from agentraft_ray.ledger.scoreboard import Scoreboard
 from agentraft_ray.verifier import CallableVerifier
 
 QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
@@ -55,11 +55,11 @@ def chain(store: InMemoryCheckpointStore, name: str = "chain", steps: int = 2, *
     return wrap(Pipeline(block, name=name), store=store, limits=QUICK, **options)
 
 
-async def listed(ledger: Ledger, wanted: RunFilter, limit: int = 2) -> list[str]:
+async def listed(client: Client, wanted: RunFilter, limit: int = 2) -> list[str]:
     found: list[str] = []
     after: str | None = None
     while True:
-        page = await ledger.page(wanted, limit=limit, after=after)
+        page = await client.page(wanted, limit=limit, after=after)
         assert len(page.runs) <= limit
         found += [run.run_id for run in page.runs]
         if page.next is None:
@@ -71,14 +71,14 @@ async def listed(ledger: Ledger, wanted: RunFilter, limit: int = 2) -> list[str]
 
 
 async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: InMemoryCheckpointStore) -> None:
-    ledger = Ledger(store, limits=QUICK)
+    client = Client(store, limits=QUICK)
     failing = chain(store, "failing", verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), failure_threshold=1_000)
     for number in range(3):
         await chain(store).run(Task(f"write memo {number}", id=f"memo-{number}"))
         await failing.run(Task("drift", id=f"bad-{number}"))
         await graph(store).run(Task("wait for me", id=f"wait-{number}"))
     finished = [f"{name}-{number}" for number in (2, 1, 0) for name in ("bad", "memo")]
-    assert await listed(ledger, RunFilter()) == ["wait-2", "wait-1", "wait-0", *finished]
+    assert await listed(client, RunFilter()) == ["wait-2", "wait-1", "wait-0", *finished]
     for wanted, found in {
         RunFilter(statuses_of(["succeeded"])): ["memo-2", "memo-1", "memo-0"],
         RunFilter(statuses_of(["failed", "waiting"]), text="-2"): ["wait-2", "bad-2"],
@@ -86,16 +86,16 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: I
         RunFilter(pipeline="graph"): ["wait-2", "wait-1", "wait-0"],
         RunFilter(text="MEMO 1"): ["memo-1"],
     }.items():
-        assert await listed(ledger, wanted) == found, wanted
-        assert await listed(ledger, wanted, limit=100) == found, wanted
-    first = (await ledger.page(limit=1)).runs[0]
+        assert await listed(client, wanted) == found, wanted
+        assert await listed(client, wanted, limit=100) == found, wanted
+    first = (await client.page(limit=1)).runs[0]
     assert (first.status, first.committed, first.steps, first.waiting_for) == ("waiting", 3, 4, ("approval:publish",))
-    bad = await ledger.summary("bad-0")
+    bad = await client.summary("bad-0")
     assert bad.error is not None
     assert bad.error.startswith("MaxRetriesExceeded")
     for place in ("", "u.1", "x.1.a", "u.-1.a", "u.1.a b"):
         with pytest.raises(InvalidConfig, match="not a valid cursor"):
-            await ledger.page(after=place)
+            await client.page(after=place)
     with pytest.raises(InvalidConfig, match="no status 'done'"):
         statuses_of(["done"])
 
@@ -111,40 +111,40 @@ async def test_a_long_log_is_summed_up_from_its_ends(store: InMemoryCheckpointSt
         return await plain(run_id, start, count)
 
     store.read = counting  # type: ignore[method-assign]
-    ledger = Ledger(store, limits=QUICK)
-    summary = await ledger.summary("long")
+    client = Client(store, limits=QUICK)
+    summary = await client.summary("long")
     assert (summary.status, summary.committed, summary.steps, summary.records) == ("succeeded", 400, 400, 403)
     assert read == [(0, 1), (383, 20)]
-    await ledger.summary("long")
+    await client.summary("long")
     assert len(read) == 2, "what has not moved is not read again"
 
 
 async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(store: InMemoryCheckpointStore) -> None:
     await chain(store, encryption_key=bytes(32)).run(Task("secret", id="secret"))
-    [run] = (await Ledger(store, limits=QUICK).page()).runs
+    [run] = (await Client(store, limits=QUICK).page()).runs
     assert (run.run_id, run.status, run.pipeline) == ("secret", "succeeded", "")
     assert run.error is not None
     assert "give it the key" in run.error
-    [run] = (await Ledger(store, EncryptingCipher(bytes(32)), QUICK).page()).runs
+    [run] = (await Client(store, EncryptingCipher(bytes(32)), QUICK).page()).runs
     assert (run.pipeline, run.goal, run.error) == ("chain", "secret", None)
 
 
 async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpointStore) -> None:
-    ledger = Ledger(store, limits=QUICK)
+    client = Client(store, limits=QUICK)
     await chain(store).run(Task("t", id="r"))
-    await ledger.prune()
+    await client.prune()
     calls = [
-        ledger.summary,
-        ledger.view,
-        ledger.timeline,
-        ledger.audit,
-        ledger.export,
-        ledger.cancel,
-        lambda run_id: ledger.output(run_id, "s0"),
-        lambda run_id: ledger.approve(run_id, "s0"),
-        lambda run_id: ledger.fork(run_id, "s0"),
-        lambda run_id: anext(ledger.events(run_id)),
-        lambda run_id: anext(ledger.follow(run_id)),
+        client.summary,
+        client.view,
+        client.timeline,
+        client.audit,
+        client.export,
+        client.cancel,
+        lambda run_id: client.output(run_id, "s0"),
+        lambda run_id: client.approve(run_id, "s0"),
+        lambda run_id: client.fork(run_id, "s0"),
+        lambda run_id: anext(client.events(run_id)),
+        lambda run_id: anext(client.follow(run_id)),
     ]
     for call in calls:
         with pytest.raises(RunExpired):
@@ -161,8 +161,8 @@ async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpoint
 async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(store: InMemoryCheckpointStore) -> None:
     budget = Budget(attempts=50, seconds=600)
     await graph(store, budget=budget).run(Task("it", {"n": 1, "raw": b"\x01"}, id="r"))
-    ledger = Ledger(store, limits=QUICK)
-    view = await ledger.view("r")
+    client = Client(store, limits=QUICK)
+    view = await client.view("r")
     assert (view.status, view.owner_alive, view.waiting_for) == ("waiting", False, ("approval:publish",))
     assert view.inputs == {"n": 1, "raw": {"base64": "AQ=="}}
     assert view.budget == {"attempts": 50, "seconds": 600}
@@ -182,17 +182,17 @@ async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(store: 
         ("right", "committed", 1),
         ("publish", "waiting", 1),
     ]
-    assert [step.name for step in (await ledger.view("r", steps_from=1, steps_count=2)).steps_shown] == ["left", "right"]
-    output = await ledger.output("r", "publish")
+    assert [step.name for step in (await client.view("r", steps_from=1, steps_count=2)).steps_shown] == ["left", "right"]
+    output = await client.output("r", "publish")
     assert (output.state, output.value, output.digest) == ("proposed", "published", wait.digest)
-    assert (await ledger.output("r", "right")).value == {"base64": "AP8="}
+    assert (await client.output("r", "right")).value == {"base64": "AP8="}
 
 
 async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(store: InMemoryCheckpointStore) -> None:
     block = [Step("a", lambda ctx: 1), Step("b", lambda ctx: 1 / (ctx.lineage + 1), max_errors=0)]
     block[1].fn = lambda ctx: 1 // 0 if ctx.step_name == "b[2]" else 1
     await wrap(Pipeline.repeat(block, 5, name="loop"), store=store, limits=QUICK).run(Task("t", id="r"))
-    view = await Ledger(store, limits=QUICK).view("r", steps_from=4, steps_count=3)
+    view = await Client(store, limits=QUICK).view("r", steps_from=4, steps_count=3)
     assert [(node.name, node.committed, node.total, node.status) for node in view.graph] == [
         ("a", 3, 5, "pending"),
         ("b", 2, 5, "failed"),
@@ -203,8 +203,8 @@ async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(store
 async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     await chain(store, verifier=judge).run(Task("t", id="r"))
-    ledger = Ledger(store, limits=QUICK)
-    whole = await ledger.timeline("r")
+    client = Client(store, limits=QUICK)
+    whole = await client.timeline("r")
     assert [(entry.kind, entry.step, entry.attempt) for entry in whole.entries] == [
         ("admitted", "", 0),
         ("claimed", "", 0),
@@ -218,9 +218,9 @@ async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpoi
     assert rejected.verdict.error_type == "HALLUCINATION"
     assert rejected.verdict.hint
     assert whole.next is None
-    first = await ledger.timeline("r", count=4)
+    first = await client.timeline("r", count=4)
     assert first.next == 4
-    assert (await ledger.timeline("r", start=4)).entries == whole.entries[4:]
+    assert (await client.timeline("r", start=4)).entries == whole.entries[4:]
 
 
 # --- events ------------------------------------------------------------------------------------------------------------------
@@ -229,38 +229,38 @@ async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpoi
 async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the_time(store: InMemoryCheckpointStore) -> None:
     coordinator = graph(store)
     await coordinator.run(Task("t", id="r"))
-    ledger = Ledger(store, limits=QUICK)
+    client = Client(store, limits=QUICK)
     seen = []
 
     async def listen(after: str | None) -> list[str | None]:
-        return [event.id async for event in ledger.follow("r", after)]
+        return [event.id async for event in client.follow("r", after)]
 
     async with asyncio.timeout(10):
-        async for event in ledger.follow("r"):
+        async for event in client.follow("r"):
             seen.append(event.id)
             if event.type.value == "run_parked":
                 break
         rest = asyncio.create_task(listen(seen[-1]))
         whole = asyncio.create_task(listen(None))
-        await ledger.approve("r", "publish", by="ann")
+        await client.approve("r", "publish", by="ann")
         await coordinator.resume("r")
         expected = [event.id async for event in coordinator.events("r")]
         assert seen + await rest == expected
         assert await whole == expected
         assert await listen(expected[-1]) == []
-    assert [event.id async for event in ledger.events("r", seen[-1])] == expected[len(seen) :]
+    assert [event.id async for event in client.events("r", seen[-1])] == expected[len(seen) :]
     with pytest.raises(InvalidConfig, match="no id of an event"):
-        await anext(ledger.follow("r", "other:1:0"))
+        await anext(client.follow("r", "other:1:0"))
     with pytest.raises(LogRewound):
-        await anext(ledger.follow("r", "r:999:0"))
-    await ledger.close()
+        await anext(client.follow("r", "r:999:0"))
+    await client.close()
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
 async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
-    ledger = Ledger(store, limits=QUICK)
-    events = ledger.follow("r")
+    client = Client(store, limits=QUICK)
+    events = client.follow("r")
     async with asyncio.timeout(10):
         while (await anext(events)).type.value != "run_parked":
             pass
@@ -269,40 +269,40 @@ async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpoin
         store.table.runs["r"].records[3:] = [b"something else"]
         with pytest.raises(LogRewound, match="was replaced"):
             await waiting
-    await ledger.close()
+    await client.close()
 
 
 # --- decisions ---------------------------------------------------------------------------------------------------------------
 
 
 async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMemoryCheckpointStore) -> None:
-    coordinator, ledger = graph(store), Ledger(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store, limits=QUICK)
     await coordinator.run(Task("t", id="r"))
-    output = await ledger.output("r", "publish")
+    output = await client.output("r", "publish")
     with pytest.raises(AgentRaftError, match="another output"):
-        await ledger.approve("r", "publish", digest="00" * 32)
+        await client.approve("r", "publish", digest="00" * 32)
     with pytest.raises(AgentRaftError, match="waits for no approval"):
-        await ledger.approve("r", "read")
+        await client.approve("r", "read")
     with pytest.raises(AgentRaftError, match="no step 'nothing'"):
-        await ledger.deny("r", "nothing")
+        await client.deny("r", "nothing")
     assert await store.inbox("r") == []
     for _ in range(2):  # asked twice under one id, decided once
-        await ledger.approve("r", "publish", by="ann", digest=output.digest, command_id="decision-1")
+        await client.approve("r", "publish", by="ann", digest=output.digest, command_id="decision-1")
     assert len(await store.inbox("r")) == 1
     assert (await coordinator.resume("r")).success
-    await ledger.approve("r", "publish", command_id="decision-1")
+    await client.approve("r", "publish", command_id="decision-1")
     with pytest.raises(AgentRaftError, match="nothing left to deny"):
-        await ledger.deny("r", "publish")
-    [taken] = [entry for entry in (await ledger.timeline("r")).entries if entry.kind == "command"]
+        await client.deny("r", "publish")
+    [taken] = [entry for entry in (await client.timeline("r")).entries if entry.kind == "command"]
     assert taken.detail == "approve by ann"
 
 
 async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_driven_to_its_driver(store: InMemoryCheckpointStore) -> None:
-    ledger = Ledger(store, limits=QUICK)
+    client = Client(store, limits=QUICK)
     await graph(store).run(Task("t", id="parked"))
-    assert await ledger.cancel("parked", by="ann")
-    assert (await ledger.summary("parked")).status == "cancelled"
-    assert await ledger.cancel("parked")
+    assert await client.cancel("parked", by="ann")
+    assert (await client.summary("parked")).status == "cancelled"
+    assert await client.cancel("parked")
     begun = asyncio.Event()
 
     async def slow(ctx: StepContext) -> str:
@@ -314,24 +314,24 @@ async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_d
     async with asyncio.timeout(10):
         work = asyncio.create_task(driver.run(Task("t", id="driven")))
         await begun.wait()
-        assert not await ledger.cancel("driven", by="ann")
+        assert not await client.cancel("driven", by="ann")
         assert (await work).status == "cancelled"
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
 async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(store: InMemoryCheckpointStore) -> None:
-    coordinator, ledger = chain(store), Ledger(store, limits=QUICK)
+    coordinator, client = chain(store), Client(store, limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     await coordinator.run(Task("t", id="other"))
-    forked = await ledger.fork("r", "s1")
-    assert (await ledger.summary(forked)).forked_from == "r"
+    forked = await client.fork("r", "s1")
+    assert (await client.summary(forked)).forked_from == "r"
     assert (await coordinator.resume(forked)).success
-    assert [await ledger.fork("r", "s1", new_id="again") for _ in range(2)] == ["again", "again"]
+    assert [await client.fork("r", "s1", new_id="again") for _ in range(2)] == ["again", "again"]
     for step, new_id in (("s1", "other"), ("s0", "again")):
         with pytest.raises(RunIdConflict):
-            await ledger.fork("r", step, new_id=new_id)
+            await client.fork("r", step, new_id=new_id)
     with pytest.raises(AgentRaftError, match="no step 'x'"):
-        await ledger.fork("r", "x")
+        await client.fork("r", "x")
 
 
 async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -347,39 +347,39 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(mo
     monkeypatch.setattr("agentraft_ray.runtime.forking._COPY_RECORDS_MAX", 2)
     store, calls = Breaking(limits=QUICK), []
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"]
-    coordinator, ledger = wrap(Pipeline(steps), store=store, limits=QUICK), Ledger(store, limits=QUICK)
+    coordinator, client = wrap(Pipeline(steps), store=store, limits=QUICK), Client(store, limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     for appends in (0, 1):
         store.appends_left = appends
         with pytest.raises(StoreUnavailable):
-            await ledger.fork("r", "d", new_id=f"f{appends}")
+            await client.fork("r", "d", new_id=f"f{appends}")
         store.appends_left = 1_000
         broken = await coordinator.resume(f"f{appends}")
         assert (broken.error_kind, calls) == ("LogCorrupted", list("abcd"))
         assert "fork that one again" in (broken.error or "")
-        assert (await ledger.timeline(f"f{appends}")).entries[0].kind == "admitted"
+        assert (await client.timeline(f"f{appends}")).entries[0].kind == "admitted"
         with pytest.raises(RunIdConflict):
-            await ledger.fork("r", "b", new_id=f"f{appends}")
-        assert await ledger.fork("r", "d", new_id=f"f{appends}") == f"f{appends}"
+            await client.fork("r", "b", new_id=f"f{appends}")
+        assert await client.fork("r", "d", new_id=f"f{appends}") == f"f{appends}"
         assert (await coordinator.resume(f"f{appends}")).success
         assert calls == [*"abcd", "d"]
-        assert (await ledger.audit(f"f{appends}")).is_sound
+        assert (await client.audit(f"f{appends}")).is_sound
         calls.pop()
     store.appends_left = 0
     with pytest.raises(StoreUnavailable):
-        await ledger.fork("r", "d", new_id="unwanted")
+        await client.fork("r", "d", new_id="unwanted")
     store.appends_left = 1_000
-    assert await ledger.cancel("unwanted")
+    assert await client.cancel("unwanted")
     with pytest.raises(RunIdConflict):
-        await ledger.fork("r", "d", new_id="unwanted")
+        await client.fork("r", "d", new_id="unwanted")
     store.appends_left = 1
     with pytest.raises(StoreUnavailable):
-        await ledger.fork("r", "d", new_id="half")
+        await client.fork("r", "d", new_id="half")
     store.appends_left = 1_000
     meta = await store.meta("half")
     assert meta is not None
     await store.renew_lease(meta.token.owner, 60)
-    assert await ledger.cancel("half"), "whoever forked it may live on, but does not drive it"
+    assert await client.cancel("half"), "whoever forked it may live on, but does not drive it"
 
 
 # --- audits ------------------------------------------------------------------------------------------------------------------
@@ -392,32 +392,32 @@ def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
 
 
 async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belong_there(store: InMemoryCheckpointStore) -> None:
-    coordinator, ledger = graph(store), Ledger(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store, limits=QUICK)
     await coordinator.run(Task("t", id="r"))
-    await ledger.approve("r", "publish", by="ann")
+    await client.approve("r", "publish", by="ann")
     await coordinator.resume("r")
-    sound = await ledger.audit("r")
+    sound = await client.audit("r")
     assert sound.is_sound
     assert (sound.outcome, sound.commits, sound.approvals, sound.outputs_checked) == ("succeeded", 4, 1, 5)
     assert sum(sound.verdicts.values()) == 4
     store.table.runs["r"].head = bytes(32)
-    assert "are on file" in (await ledger.audit("r")).problems[0]
+    assert "are on file" in (await client.audit("r")).problems[0]
     store.table.runs["r"].head = bytes.fromhex(sound.head)
     del store.table.runs["r"].records[3]
-    cut = await ledger.audit("r")
+    cut = await client.audit("r")
     assert not cut.is_sound
     assert cut.problems[0].startswith("record 4: ")
 
 
 async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: InMemoryCheckpointStore) -> None:
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
-    coordinator, ledger, scores = chain(store, steps=1, verifier=judge), Ledger(store, limits=QUICK), Scoreboard()
+    coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store, limits=QUICK), Scoreboard()
     await coordinator.run(Task("t", id="r"))
-    await ledger.approve("r", "s0", by="ann")
+    await client.approve("r", "s0", by="ann")
     assert (await coordinator.resume("r")).success
-    report = await ledger.audit("r")
+    report = await client.audit("r")
     assert (report.commits, report.approvals, report.verdicts) == (1, 1, {})
-    for record, _ in await ledger.logs.records("r"):
+    for record, _ in await client.logs.records("r"):
         scores.note(record)
     [score] = scores.scores()
     assert (score.judged, score.abstained) == (1, 1)
@@ -426,29 +426,29 @@ async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: 
 async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(store: InMemoryCheckpointStore) -> None:
     big = Pipeline([Step("big", lambda ctx: "x" * 200_000)])
     await wrap(big, store=store, limits=QUICK).run(Task("t", id="r"))
-    ledger = Ledger(store, limits=QUICK)
-    assert (await ledger.audit("r")).outputs_checked == 1
-    exported = await ledger.export("r")
+    client = Client(store, limits=QUICK)
+    assert (await client.audit("r")).outputs_checked == 1
+    exported = await client.export("r")
     assert (await audit_file(exported)).is_sound
     [name] = store.table.runs["r"].blobs
     store.table.runs["r"].blobs[name] = b"y" * 200_000
-    assert "not the one that its verdict is about" in (await ledger.audit("r")).problems[0]
+    assert "not the one that its verdict is about" in (await client.audit("r")).problems[0]
     del store.table.runs["r"].blobs[name]
-    assert "is missing" in (await ledger.audit("r")).problems[0]
+    assert "is missing" in (await client.audit("r")).problems[0]
 
 
 async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpointStore) -> None:
     key = bytes(range(32))
     await chain(store).run(Task("t", id="plain"))
     await chain(store, encryption_key=key).run(Task("t", id="sealed"))
-    plain = await Ledger(store, limits=QUICK).export("plain")
+    plain = await Client(store, limits=QUICK).export("plain")
     assert (await audit_file(plain)).is_sound
     head, *lines = plain.splitlines()
     shortened = await audit_file("\n".join([head, *lines[:-1]]))
     assert "are on file" in shortened.problems[0]
     swapped = await audit_file("\n".join([head, lines[0], lines[2], lines[1], *lines[3:]]))
     assert swapped.problems
-    sealed = await Ledger(store, EncryptingCipher(key), QUICK).export("sealed")
+    sealed = await Client(store, EncryptingCipher(key), QUICK).export("sealed")
     assert (await audit_file(sealed, EncryptingCipher(key))).is_sound
     assert "give it the key" in (await audit_file(sealed)).problems[0]
     for text in ("", "{}", "[1]", "not json", json.dumps({"format": "x", "run_id": "r", "records": 1, "head": ""})):
@@ -458,17 +458,17 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
 
 async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
-    ledger = Ledger(store, limits=QUICK)
+    client = Client(store, limits=QUICK)
     plain, calls = store.read, []
 
     async def moving(run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         if not calls:
             calls.append(run_id)
-            await Ledger(store, limits=QUICK).cancel("r")
+            await Client(store, limits=QUICK).cancel("r")
         return await plain(run_id, start, count)
 
     store.read = moving  # type: ignore[method-assign]
-    assert (await ledger.audit("r")).is_sound
+    assert (await client.audit("r")).is_sound
 
 
 # --- the feed ---------------------------------------------------------------------------------------------------------------
@@ -478,11 +478,11 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator = chain(store, verifier=judge)
     await coordinator.run(Task("t", id="before"))
-    ledger = Ledger(store, limits=QUICK)
-    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.01
+    client = Client(store, limits=QUICK)
+    client.change_feed._update_s = client.change_feed._scan_s = 0.01
     ended: list[str] = []
     async with asyncio.timeout(10):
-        updates = ledger.change_feed.updates()
+        updates = client.change_feed.updates()
         first = await anext(updates)
         assert (first.is_partial, first.changed, first.running, first.waiting, first.succeeded) == (True, (), 0, 0, 1)
         await graph(store).run(Task("t", id="waits"))
@@ -495,44 +495,44 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
             if update.succeeded == 6:
                 break
         assert sorted(ended) == [f"r{number}" for number in range(5)]
-        ledger.change_feed.moved("waits")
-        await ledger.cancel("waits")
+        client.change_feed.moved("waits")
+        await client.cancel("waits")
         async for update in updates:
             if update.cancelled:
                 break
         assert waiting == 1
         assert (update.running, update.waiting) == (0, 0)
         await updates.aclose()
-    await ledger.close()
+    await client.close()
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
 async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.ledger.change_feed._CHUNK", 3)
-    monkeypatch.setattr("agentraft_ray.ledger.change_feed._RECOUNT_S", 0.0)
+    monkeypatch.setattr("agentraft_ray.client.change_feed._CHUNK", 3)
+    monkeypatch.setattr("agentraft_ray.client.change_feed._RECOUNT_S", 0.0)
     sound, broken = chain(store), wrap(Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK)
     for number in range(7):
         await sound.run(Task("t", id=f"good{number}"))
     for number in range(4):
         await broken.run(Task("t", id=f"bad{number}"))
-    ledger = Ledger(store, limits=QUICK)
-    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.01
+    client = Client(store, limits=QUICK)
+    client.change_feed._update_s = client.change_feed._scan_s = 0.01
     async with asyncio.timeout(10):
-        updates = ledger.change_feed.updates()
+        updates = client.change_feed.updates()
         first = await anext(updates)
         assert (first.succeeded, first.failed, first.cancelled) == (7, 4, 0)
-        await ledger.prune()
+        await client.prune()
         while (await anext(updates)).succeeded:
             pass
         await updates.aclose()
-    await ledger.close()
+    await client.close()
 
 
 async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointStore) -> None:
-    ledger = Ledger(store, limits=QUICK)
-    ledger.change_feed._update_s = ledger.change_feed._scan_s = 0.0
+    client = Client(store, limits=QUICK)
+    client.change_feed._update_s = client.change_feed._scan_s = 0.0
     async with asyncio.timeout(10):
-        slow, quick = ledger.change_feed.updates(), ledger.change_feed.updates()
+        slow, quick = client.change_feed.updates(), client.change_feed.updates()
         await anext(slow)
         assert (await anext(quick)).is_partial
         while (await anext(quick)).number < 80:
@@ -542,7 +542,7 @@ async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointSt
         assert late.number > 30
         await slow.aclose()
         await quick.aclose()
-    await ledger.close()
+    await client.close()
 
 
 async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed(store: InMemoryCheckpointStore) -> None:
@@ -557,58 +557,58 @@ async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed
 
     store.append = stolen  # type: ignore[method-assign]
     async with asyncio.timeout(10):
-        assert await Ledger(store, limits=QUICK).cancel("r")
-    assert (await Ledger(store, limits=QUICK).summary("r")).status == "cancelled"
+        assert await Client(store, limits=QUICK).cancel("r")
+    assert (await Client(store, limits=QUICK).summary("r")).status == "cancelled"
 
 
 # --- the scores of verifiers -------------------------------------------------------------------------------------------------
 
 
-async def judged(ledger: Ledger) -> dict[str, int]:
+async def judged(client: Client) -> dict[str, int]:
     """How many verdicts each verifier has given, once all logs are read."""
-    ledger.scores._looked_at = float("-inf")
-    scores, is_complete = await ledger.scores.current(10)
+    client.scores._looked_at = float("-inf")
+    scores, is_complete = await client.scores.current(10)
     assert is_complete
     return {score.verifier: score.judged for score in scores}
 
 
 async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
-    coordinator, ledger = chain(store, verifier=judge, failure_threshold=1_000), Ledger(store, limits=QUICK)
+    coordinator, client = chain(store, verifier=judge, failure_threshold=1_000), Client(store, limits=QUICK)
     for number in range(250):
         await coordinator.run(Task("t", id=f"r{number}"))
-    assert await judged(ledger) == {"mock": 750}
+    assert await judged(client) == {"mock": 750}
     await coordinator.run(Task("t", id="later"))
-    assert await judged(ledger) == await judged(ledger) == {"mock": 753}
-    [score], _ = await ledger.scores.current(10)
+    assert await judged(client) == await judged(client) == {"mock": 753}
+    [score], _ = await client.scores.current(10)
     assert (score.passed, score.rejected, score.by_class) == (502, 251, {"HALLUCINATION": 251})
-    await ledger.close()
+    await client.close()
 
 
 async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a_fork(store: InMemoryCheckpointStore) -> None:
-    coordinator, ledger = graph(store), Ledger(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store, limits=QUICK)
     await coordinator.run(Task("t", id="r"))
-    assert sum((await judged(ledger)).values()) == 3
-    await ledger.approve("r", "publish")
+    assert sum((await judged(client)).values()) == 3
+    await client.approve("r", "publish")
     assert (await coordinator.resume("r")).success
-    assert sum((await judged(ledger)).values()) == 4
+    assert sum((await judged(client)).values()) == 4
     await coordinator.resume(await coordinator.fork("r", "publish"))
-    assert sum((await judged(ledger)).values()) == 4, "the fork waits for its own approval, the rest is its origin's"
+    assert sum((await judged(client)).values()) == 4, "the fork waits for its own approval, the rest is its origin's"
 
 
 async def test_verdicts_of_a_run_that_is_tried_again_count_once(store: InMemoryCheckpointStore) -> None:
-    judge, ledger = CallableVerifier(lambda request: request.output != "bad", "judge"), Ledger(store, limits=QUICK)
-    coordinator = wrap(Pipeline([Step("a", lambda ctx: "bad")]), store=store, verifier=judge, undecided="fail", limits=QUICK)
+    judge, client = CallableVerifier(lambda request: request.output != "bad", "judge"), Client(store, limits=QUICK)
+    coordinator = wrap(Pipeline([Step("a", lambda ctx: "bad")]), store=store, verifier=judge, on_undecided="fail", limits=QUICK)
     await coordinator.run(Task("t", id="r"))
-    assert await judged(ledger) == {"judge": 1}, "what it has said about the same output is not asked again"
-    await ledger.approve("r", "a")
-    assert await judged(ledger) == {"judge": 1}
+    assert await judged(client) == {"judge": 1}, "what it has said about the same output is not asked again"
+    await client.approve("r", "a")
+    assert await judged(client) == {"judge": 1}
     assert (await coordinator.resume("r")).success
-    assert await judged(ledger) == await judged(ledger) == {"judge": 1}
+    assert await judged(client) == await judged(client) == {"judge": 1}
 
 
 async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpointStore) -> None:
-    coordinator, ledger, reads = chain(store, steps=1), Ledger(store, limits=QUICK), []
+    coordinator, client, reads = chain(store, steps=1), Client(store, limits=QUICK), []
     for number in range(150):
         await coordinator.run(Task("t", id=f"r{number}"))
     plain = store.read
@@ -621,12 +621,12 @@ async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpoi
 
     store.read = breaks_off  # type: ignore[method-assign]
     with pytest.raises(StoreUnavailable):
-        await judged(ledger)
-    assert sum((await judged(ledger)).values()) == 150
+        await judged(client)
+    assert sum((await judged(client)).values()) == 150
 
 
 async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(store: InMemoryCheckpointStore) -> None:
-    ledger, may_read = Ledger(store, limits=QUICK), asyncio.Event()
+    client, may_read = Client(store, limits=QUICK), asyncio.Event()
     await chain(store, steps=1).run(Task("t", id="r"))
     plain = store.read
 
@@ -635,8 +635,8 @@ async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(sto
         return await plain(run_id, start, count)
 
     store.read = slow  # type: ignore[method-assign]
-    assert await ledger.scores.current(0.01) == ([], False)
+    assert await client.scores.current(0.01) == ([], False)
     may_read.set()
-    scores, is_complete = await ledger.scores.current(10)
+    scores, is_complete = await client.scores.current(10)
     assert (len(scores), is_complete) == (1, True)
-    await ledger.close()
+    await client.close()

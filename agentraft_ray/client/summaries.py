@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any, get_args
 
 from agentraft_ray.checkpoint.base import RunMeta, RunPart, RunPlace
+from agentraft_ray.client.views import RunPage, RunSummary
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreUnavailable
-from agentraft_ray.ledger.views import RunPage, RunSummary
 from agentraft_ray.protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, abbreviated, decode_record
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.result import RunStatusName

@@ -17,8 +17,8 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agentraft_ray.checkpoint.base import RunMeta, RunPlace, RunStore
+from agentraft_ray.client.summaries import status_of
 from agentraft_ray.errors import StoreError, StoreUnavailable
-from agentraft_ray.ledger.summaries import status_of
 from agentraft_ray.result import RunStatusName
 from agentraft_ray.runtime.run_log import RunLogs
 

@@ -1,4 +1,4 @@
-"""The ledger: every log of a store, for people and programs that read runs and decide about them. Runs no step.
+"""The client: every log of a store, for people and programs that read runs and decide about them. Runs no step.
 
 It reads the store and writes to inboxes, from any process, wherever the runs execute; only cancelling a run without an owner, forking and
 pruning change logs from here, each under the store's own rules.
@@ -15,16 +15,13 @@ from typing import Any
 from agentraft_ray.checkpoint.base import Command, PruneReport, RunMeta, RunStore, prune
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
-from agentraft_ray.events import Event
-from agentraft_ray.identity import check_run_id
-from agentraft_ray.ledger import audit as auditing
-from agentraft_ray.ledger.change_feed import ChangeFeed
-from agentraft_ray.ledger.outputs import output_at, output_now, rejected_outputs
-from agentraft_ray.ledger.scoreboard import StoreScores
-from agentraft_ray.ledger.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
-from agentraft_ray.ledger.summaries import RunFilter, Summaries, list_page
-from agentraft_ray.ledger.views import (
+from agentraft_ray.client import audit as auditing
+from agentraft_ray.client.change_feed import ChangeFeed
+from agentraft_ray.client.outputs import output_at, output_now, rejected_outputs
+from agentraft_ray.client.scoreboard import StoreScores
+from agentraft_ray.client.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
+from agentraft_ray.client.summaries import RunFilter, Summaries, list_page
+from agentraft_ray.client.views import (
     CHILD_RUNS_SHOWN_MAX,
     STEPS_SHOWN_MAX,
     OutputView,
@@ -37,6 +34,9 @@ from agentraft_ray.ledger.views import (
     timeline,
     waits_of,
 )
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
+from agentraft_ray.events import Event
+from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
@@ -58,13 +58,13 @@ from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.observers import logged_events
 from agentraft_ray.runtime.run_log import RunLogs, is_partial
 
-__all__ = ["Ledger"]
+__all__ = ["Client"]
 
 _FOLDS_MAX = 64
 _ANY = RunFilter()
 
 
-class Ledger:
+class Client:
     """The runs of `store`, which its creator opens and closes; `cipher` decrypts its logs. For one event loop.
 
     Every call raises InvalidConfig for a run id that cannot be one, RunNotFound for one that is not there, RunExpired where only a
@@ -180,7 +180,7 @@ class Ledger:
         return follow(self.logs, self.watch, check_run_id(run_id), after)
 
     async def audit(self, run_id: str) -> auditing.AuditReport:
-        """See `ledger.audit`; what is wrong with the log is in the report."""
+        """See `client.audit`; what is wrong with the log is in the report."""
         return await auditing.audit(self.logs, check_run_id(run_id))
 
     async def export(self, run_id: str) -> str:
@@ -291,7 +291,7 @@ class Ledger:
         await push(self.logs, run_id, _named(cancel_command(by), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
-        async with Owner(self.store, self.limits.lease_ttl_s, "ledger-") as owner:
+        async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
             return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s)
 
     async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
@@ -310,7 +310,7 @@ class Ledger:
         if plan.index_of(step) is None:
             raise AgentRaftError(f"run {run_id}: pipeline {plan.spec.name!r} has no step {step!r} to fork at", run_id=run_id, step=step)
         wanted = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
-        async with Owner(self.store, self.limits.lease_ttl_s, "ledger-") as owner:
+        async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
             try:
                 await fork(self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys)
             except RunIdConflict:
