@@ -19,7 +19,8 @@ from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.failover import Failover
 from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, Admissions, PendingRuns
-from agentraft_ray.actors.remote_executor import LiveRun, LoadedPipeline, LoadedPipelines, RemoteExecutor, load_at_workers
+from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines, load_at_workers
+from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import (
@@ -43,9 +44,10 @@ from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.protocol.messages import Announce, CallAcknowledged, StepCalled
 from agentraft_ray.protocol.records import needs_people
+from agentraft_ray.runtime.append_queue import AppendQueue
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.scheduler import AppendQueue, Scheduler
+from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.runtime.store_watcher import in_turn
 
 __all__ = ["CoordinatorActor", "CoordinatorSettings", "Notifications"]

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.remote_executor import forget_oldest
+from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, SessionChanged, StepRequest, decode, encode
 from agentraft_ray.actors.rpc.server import ClientQueue, LongPollServer
 from agentraft_ray.checkpoint.base import RunStore

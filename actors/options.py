@@ -15,8 +15,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray.actors.rpc.names import NAMESPACE
+from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.runtime.threads import EventLoopThread
 
 __all__ = ["create"]
 

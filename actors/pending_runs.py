@@ -10,7 +10,8 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any
 
-from agentraft_ray.actors.remote_executor import LiveRun, LoadedPipeline, LoadedPipelines
+from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
+from agentraft_ray.actors.remote_executor import LiveRun
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     UNKNOWN_DEFINITION,

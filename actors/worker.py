@@ -30,10 +30,12 @@ from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray.runtime.event_loop import EventLoopThread, give_threads
 from agentraft_ray.runtime.import_paths import import_object
+from agentraft_ray.runtime.lending import lenders
 from agentraft_ray.runtime.sanitize import described, traceback_of
 from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, count_executions
-from agentraft_ray.runtime.threads import EventLoopThread, StepThreads, give_threads, lenders
+from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
 

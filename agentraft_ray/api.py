@@ -25,13 +25,14 @@ from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.definitions import DefinitionRecorder
-from agentraft_ray.runtime.executor import Environment, LocalBreakers
+from agentraft_ray.runtime.environment import Environment
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.observers import EventHook, Mirror
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.threads import StepThreads
+from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.prices import checked_prices
 from agentraft_ray.verifier.rules import RulesVerifier

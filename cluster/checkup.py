@@ -20,7 +20,8 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.checkpoint.redis_url import connect, redact
+from agentraft_ray.checkpoint.redis_client import connect
+from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import LOOK_S, store_of
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig

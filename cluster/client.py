@@ -56,10 +56,10 @@ from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_rec
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits, RunResult, StepRun, error_result, steps_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.runtime.run_log import RunLogs, task_record
-from agentraft_ray.runtime.threads import EventLoopThread
 from agentraft_ray.telemetry.tracing import current_trace
 
 __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]

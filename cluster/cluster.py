@@ -27,12 +27,13 @@ from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidCon
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.runtime.definitions import definition_in
-from agentraft_ray.runtime.executor import Environment, LocalBreakers
+from agentraft_ray.runtime.environment import Environment
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.observers import EventHook
 from agentraft_ray.runtime.run_log import RunLogs, run_id_of
-from agentraft_ray.runtime.threads import StepThreads
+from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Cluster"]

@@ -16,10 +16,10 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
-from agentraft_ray.runtime.executor import Environment
+from agentraft_ray.runtime.environment import Environment
+from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.observers import EventHook, EventSink
 from agentraft_ray.runtime.run_log import run_id_of
-from agentraft_ray.runtime.threads import waits_for_run
 
 __all__ = ["ClusterCoordinator", "ClusterRun"]
 

@@ -20,7 +20,7 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.threads import waits_for_run
+from agentraft_ray.runtime.lending import waits_for_run
 
 __all__ = ["Results"]
 

@@ -32,7 +32,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as ConnectionLost
 from redis.exceptions import TimeoutError as TimedOut
 
-from agentraft_ray.checkpoint.redis_url import Barrier
+from agentraft_ray.checkpoint.redis_durability import Barrier
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, ForeignKey, StoreError, StoreFull, StoreUnavailable
 
 __all__ = [

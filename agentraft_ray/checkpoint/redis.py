@@ -35,7 +35,9 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.group_commit import CommitTally, GroupCommit, Write, one_write
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import inbox_full
-from agentraft_ray.checkpoint.redis_url import Barrier, Durability, connect, parse_durability, parse_url, verify_durability
+from agentraft_ray.checkpoint.redis_client import connect
+from agentraft_ray.checkpoint.redis_durability import Barrier, Durability, parse_durability, verify_durability
+from agentraft_ray.checkpoint.redis_url import parse_url
 from agentraft_ray.checkpoint.scripts import (
     DENIED,
     DOCUMENTS,

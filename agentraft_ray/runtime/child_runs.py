@@ -19,8 +19,8 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.commands import BY_PARENT
+from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.outputs import output_types
-from agentraft_ray.runtime.threads import waits_for_run
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["ChildDefinitions", "ChildRuns", "child_id", "fingerprint_of_child"]

@@ -47,8 +47,11 @@ from agentraft_ray.runtime.commands import (
 )
 from agentraft_ray.runtime.compiled_pipeline import budget_spec
 from agentraft_ray.runtime.definitions import DefinitionRecorder
-from agentraft_ray.runtime.executor import Environment, LocalEngine, LocalRun
+from agentraft_ray.runtime.environment import Environment
+from agentraft_ray.runtime.event_loop import lasting_loop
+from agentraft_ray.runtime.executor import LocalEngine, LocalRun
 from agentraft_ray.runtime.forking import fork
+from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.observers import EventHook, EventSink, announcements_of, logged_events, resumed
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import Recovered, Recovery, refuse_unreadable, rewound_record
@@ -62,7 +65,6 @@ from agentraft_ray.runtime.run_log import (
     task_record,
 )
 from agentraft_ray.runtime.store_watcher import StoreWatcher
-from agentraft_ray.runtime.threads import lasting_loop, waits_for_run
 from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
 
 __all__ = ["Coordinator", "LocalRuns", "RunHandle"]

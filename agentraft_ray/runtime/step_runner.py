@@ -41,9 +41,10 @@ from agentraft_ray.runtime.journal.execution import Execution, Recorder
 from agentraft_ray.runtime.journal.failures import is_final, unavailable_service
 from agentraft_ray.runtime.journal.scopes import Scope
 from agentraft_ray.runtime.journal.step_journal import StepJournal
+from agentraft_ray.runtime.loop_watchdog import WatchedLoop
 from agentraft_ray.runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
 from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
-from agentraft_ray.runtime.threads import StepThreads, WatchedLoop
+from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 from agentraft_ray.telemetry.logs import running_step
 from agentraft_ray.telemetry.metrics import PipelineCounter

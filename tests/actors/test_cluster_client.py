@@ -15,7 +15,7 @@ from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.cluster.coordinator import ClusterRun
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
-from agentraft_ray.runtime.threads import EventLoopThread
+from agentraft_ray.runtime.event_loop import EventLoopThread
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import COMPILED, FakeCoordinator, client_of, cluster_of, coordinator_of
 

@@ -32,7 +32,7 @@ from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.runtime.executor import Environment
+from agentraft_ray.runtime.environment import Environment
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
 

@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.actors import hosting, remote_executor
+from agentraft_ray.actors import hosting, pipelines
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.remote_executor import LoadedPipeline, LoadedPipelines
+from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -72,7 +72,7 @@ def test_the_verifier_of_a_step_travels_with_its_pipeline() -> None:
 
 
 async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_comes_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_executor, "PIPELINES_MAX", 2)
+    monkeypatch.setattr(pipelines, "PIPELINES_MAX", 2)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
 
     async def host(word: str) -> LoadedPipeline:
@@ -92,7 +92,7 @@ async def test_the_programs_that_nobody_uses_are_forgotten_the_one_used_last_com
 
 
 async def test_programs_that_carry_much_are_forgotten_sooner(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_executor, "PIPELINES_BYTES_MAX", 250_000)
+    monkeypatch.setattr(pipelines, "PIPELINES_BYTES_MAX", 250_000)
     loaded = LoadedPipelines(InMemoryCheckpointStore())
     identities = []
     for letter in "abcd":

@@ -21,7 +21,7 @@ from agentraft_ray.actors.rpc import lines
 from agentraft_ray.actors.rpc.lines import Line, LineAddress, LinePeer, LineServer, PeerLost, connect
 from agentraft_ray.actors.rpc.messages import Pong, encode
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.runtime.threads import EventLoopThread
+from agentraft_ray.runtime.event_loop import EventLoopThread
 
 
 class Actor:

@@ -22,7 +22,7 @@ from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, enco
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.executor import LocalBreakers
+from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier import CallableVerifier

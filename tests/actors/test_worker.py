@@ -17,7 +17,7 @@ from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.protocol.messages import StepRaised, StepReturned
 from agentraft_ray.runtime import step_runner
-from agentraft_ray.runtime.threads import waits_for_run
+from agentraft_ray.runtime.lending import waits_for_run
 from tests.actors.hosted import Client, at_work, compiled, until, worker
 
 

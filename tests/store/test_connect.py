@@ -22,7 +22,9 @@ import redis
 import redis.asyncio
 
 from agentraft_ray import Pipeline, Step, wrap
-from agentraft_ray.checkpoint.redis_url import Barrier, Durability, connect, parse_durability, parse_url, redact, verify_durability
+from agentraft_ray.checkpoint.redis_client import connect
+from agentraft_ray.checkpoint.redis_durability import Barrier, Durability, parse_durability, verify_durability
+from agentraft_ray.checkpoint.redis_url import parse_url, redact
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 from tests.store.servers import binaries
 

@@ -11,7 +11,7 @@ from agentraft_ray import AgentRaftConfig, Limits, Pipeline, RetryPolicy, Step, 
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
-from agentraft_ray.runtime.executor import LocalBreakers
+from agentraft_ray.runtime.local_breakers import LocalBreakers
 
 
 async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 from unittest.mock import patch
 
-from agentraft_ray.runtime.threads import WatchedLoop
+from agentraft_ray.runtime.loop_watchdog import WatchedLoop
 
 __all__ = ["Clock", "VirtualLoop", "virtual_environment"]
 
