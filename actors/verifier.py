@@ -20,12 +20,12 @@ from agentraft_ray.actors.rpc.pool import AnyRequest, Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.protocol.messages import Verdict, VerdictReturned
+from agentraft_ray.protocol.messages import VerdictReturned
 from agentraft_ray.protocol.records import Payload, TaskRecord
 from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.providers.rate_limiter import EndpointGuard
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.judging import RunningVerdict, follow, opinions
+from agentraft_ray.runtime.judging import RunningVerdict, verdict_about
 from agentraft_ray.runtime.outputs import History, task_copy
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.sanitize import checked_verdict, described
@@ -167,11 +167,11 @@ class VerifierActor(LongPollActor):
 
     # --- one verdict ---------------------------------------------------------------------------------------------------------
 
-    def begin(self, request: Request) -> Awaitable[list[Verdict]]:
-        """Accept a request; the result gives its verdict, and those about speculative outputs."""
+    def begin(self, request: Request) -> Awaitable[VerificationResult | None]:
+        """Accept a request; the result gives its verdict."""
         return self._in_span(semantics.JUDGE, request, self._judge(request), _flaw)
 
-    async def _judge(self, request: Request) -> list[Verdict]:
+    async def _judge(self, request: Request) -> VerificationResult | None:
         ask: VerdictRequest = request.ask
         compiled: CompiledPipeline = request.definition
         outputs = self._outputs(compiled, ask.run_id)
@@ -184,12 +184,10 @@ class VerifierActor(LongPollActor):
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
-        payloads = command.speculative
-        speculative = follow(compiled.plan, command.step, data, payloads, near) if payloads else []  # type: ignore[arg-type]
-        make, checked = partial(_input, ask, compiled, outputs, task, near), partial(_checked, compiled)  # type: ignore[arg-type]
-        first, is_suspect = (command.step, command.attempt, data), command.position >= 0
+        make = partial(_input, ask, compiled, outputs, task, near, data, running.spending)  # type: ignore[arg-type]
+        checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
-            return await opinions(compiled, make, previous, checked, first, speculative, running.spending, is_suspect=is_suspect)
+            return await verdict_about(compiled, command.step, make, previous, checked, is_suspect=is_suspect)
 
     def _to_providers(self) -> ProviderConnections:
         """The connections of this actor: it shares neither clients nor what it knows of providers with others in its process."""
@@ -228,16 +226,13 @@ class VerifierActor(LongPollActor):
         left_s = request.ask.command.timeout_s + _GRACE_S - self._seconds(request)
         request.timer = asyncio.get_running_loop().call_later(left_s, self._overdue, request)
 
-    def reply(self, request: Request, done: list[Verdict]) -> Reply:
-        """A verdict with its wall time, and those about speculative outputs."""
-        first, speculative = done[0], done[1:]
-        seconds = first.seconds if speculative else self._seconds(request)
+    def reply(self, request: Request, done: VerificationResult | None) -> Reply:
+        """A verdict with its wall time."""
+        seconds = self._seconds(request)
         counter = self._counters.get(request.ask.definition)
         if counter is not None:
             counter.took(request.ask.command.step, seconds)
-            for step, verdict in zip(request.definition.plan.followers(request.ask.command.step), speculative, strict=False):
-                counter.took(step, verdict.seconds)
-        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, first.result, seconds, tuple(speculative)))
+        return Answered(request.ask.ticket, VerdictReturned(request.ask.command.call, done, seconds))
 
     def failed(self, request: Request, error: BaseException) -> Reply:
         """A missing verdict: the output cannot be read, or the verifier ended its own task."""
@@ -263,8 +258,7 @@ class VerifierActor(LongPollActor):
         return running.seconds if running is not None else 0.0
 
 
-def _flaw(done: list[Verdict]) -> str:
-    result = done[0].result
+def _flaw(result: VerificationResult | None) -> str:
     return "verifier_fault" if result is not None and result.kind is VerdictKind.FAULT else ""
 
 
@@ -274,17 +268,16 @@ def _input(
     outputs: LoggedOutputs,
     task: TaskRecord,
     near: Mapping[int, bytes],
-    step: int,
-    attempt: int,
     data: bytes,
     spending: Spending,
 ) -> VerifyInput:
+    step = ask.command.step
     return VerifyInput(
         task=task_copy(task),
         step=compiled.pipeline.steps[step],
         output=outputs.judged(step, data),
         history=History(outputs, step, near),
-        attempt=attempt,
+        attempt=ask.command.attempt,
         deadline_s=ask.command.timeout_s,
         spending=spending,
     )

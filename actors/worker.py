@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.protocol.messages import Call, CallAcknowledged, InnerCall, SpeculationReturned, StepCalled, StepRaised, StepReturned
+from agentraft_ray.protocol.messages import Call, CallAcknowledged, InnerCall, StepCalled, StepRaised, StepReturned
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
@@ -34,7 +34,7 @@ from agentraft_ray.runtime.event_loop import EventLoopThread, give_threads
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lending import lenders
 from agentraft_ray.runtime.sanitize import described, traceback_of
-from agentraft_ray.runtime.step_runner import RunningStep, SpeculativeSteps, StepRunner, TaskPool, count_executions
+from agentraft_ray.runtime.step_runner import RunningStep, StepRunner, TaskPool
 from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
@@ -200,15 +200,15 @@ class WorkerActor(LongPollActor):
 
     # --- one step ------------------------------------------------------------------------------------------------------------
 
-    def begin(self, request: Any) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
-        """Accept a step; the result runs it, and the steps that speculate on its output."""
+    def begin(self, request: Any) -> Awaitable[StepReturned | StepRaised]:
+        """Accept a step; the result runs it."""
         if not self._has_threads:  # the constructor does not run on the event loop
             self._has_threads = True
             give_threads(asyncio.get_running_loop())
         work = self._begun(request)
         return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
 
-    def _begun(self, request: OpenStep) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
+    def _begun(self, request: OpenStep) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.ask
         if self._asking is None:
             outputs = self._outputs(request.definition, work.run_id)
@@ -258,20 +258,20 @@ class WorkerActor(LongPollActor):
             known = self._coordinators[name] = self._make_peer(name)
         return known
 
-    async def _run_with_fetched(self, request: OpenStep, outputs: LoggedOutputs) -> StepReturned | SpeculationReturned | StepRaised:
+    async def _run_with_fetched(self, request: OpenStep, outputs: LoggedOutputs) -> StepReturned | StepRaised:
         task, near = await self._fetched(request.ask, outputs)
         return await self._run(request, task, near, outputs)
 
     def _run(
         self, request: OpenStep, task: TaskRecord, near: dict[int, bytes], outputs: LoggedOutputs
-    ) -> Awaitable[StepReturned | SpeculationReturned | StepRaised]:
+    ) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.ask
         running = request.running = self._runner.prepare(work.command, request.definition, work.run_id, task, outputs, near, request)
         if self._ends_after_s is None or running.timeout_s is None:
             return running.run()
         return self._watched(running, self._ends_after_s)
 
-    async def _watched(self, running: RunningStep | SpeculativeSteps, grace_s: float) -> StepReturned | SpeculationReturned | StepRaised:
+    async def _watched(self, running: RunningStep, grace_s: float) -> StepReturned | StepRaised:
         """Run a step under a watchdog that ends this process if it has not stopped: it may block this loop, or hang in its thread."""
         stopped, returned = threading.Event(), threading.Event()
 
@@ -297,7 +297,7 @@ class WorkerActor(LongPollActor):
 
     def waits(self, request: Request) -> None:
         """The clock of an async step rings from here on; most are done before they would need one."""
-        running: RunningStep | SpeculativeSteps | None = request.running
+        running: RunningStep | None = request.running
         if isinstance(running, RunningStep) and running.is_async:
             running.watch_timeout()
 
@@ -315,19 +315,19 @@ class WorkerActor(LongPollActor):
         self._lent.take_back(request)
         super()._end(request, reply)
 
-    def reply(self, request: Request, done: StepReturned | SpeculationReturned | StepRaised) -> Reply:
+    def reply(self, request: Request, done: StepReturned | StepRaised) -> Reply:
         """The outcome of a step, as the coordinator gets it."""
         self._lent.take_back(request)
         ask = request.ask
         counter = self._counters.get(ask.definition)
         if counter is not None:
-            count_executions(counter, request.definition.plan, ask.command.step, done)
+            counter.ran(ask.command.step, done.cost.seconds)
         return Answered(ask.ticket, done)
 
     def failed(self, request: Request, error: BaseException) -> Reply:
         """A step that could not start, or that ended its own task."""
         self._lent.take_back(request)
-        running: RunningStep | SpeculativeSteps | None = request.running
+        running: RunningStep | None = request.running
         ticket = request.ask.ticket
         if running is not None:
             return Answered(ticket, running.raised(error))
@@ -336,7 +336,7 @@ class WorkerActor(LongPollActor):
         return Answered(ticket, StepRaised(request.ask.command.call, FailureCause.RAISED, described(error), traceback=traceback_of(error)))
 
     def _called_off(self, request: Request) -> Reply:
-        running: RunningStep | SpeculativeSteps | None = request.running
+        running: RunningStep | None = request.running
         if running is None:
             event = StepRaised(request.ask.command.call, FailureCause.RAISED, "it was cancelled before it started")
             return Answered(request.ask.ticket, event)
@@ -386,5 +386,5 @@ def forget_secrets(keeps: Collection[str]) -> None:
             del os.environ[name]
 
 
-def _flaw(done: StepReturned | SpeculationReturned | StepRaised) -> str:
+def _flaw(done: StepReturned | StepRaised) -> str:
     return done.cause.value if isinstance(done, StepRaised) else ""

@@ -83,7 +83,6 @@ def wrap(
     require_calibration: FreshCalibration | None = None,
     max_rollback_depth: int = ROLLBACK_DEPTH,
     rollback_on_exhaustion: bool = False,
-    max_speculate: int = 0,
     keep_rejected: bool = False,
     on_undecided: OnUndecided | None = None,
     encryption_key: bytes | str | None = None,
@@ -117,8 +116,6 @@ def wrap(
             (the run waits) where one becomes too old during a run.
         max_rollback_depth: how many steps back a verdict may send the run; 0 = never.
         rollback_on_exhaustion: let a step out of retries go back to the step before it, if that is rejected when it is judged again.
-        max_speculate: how many steps with ``pure=True`` may run speculatively, one after the other on one worker
-            (default 0: none). They are judged, committed and counted like all others, many in one append.
         keep_rejected: keep rejected outputs beside the log, as long as the run itself, so that a verifier can learn from them
             (``agentraft verifier logs``). Without it the log has their digest alone.
         on_undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
@@ -153,7 +150,6 @@ def wrap(
         max_rollback_depth=max_rollback_depth,
         rollback_on_exhaustion=rollback_on_exhaustion,
         limits=limits or given.limits,
-        max_speculate=max_speculate,
         keep_rejected=keep_rejected,
         on_undecided=on_undecided,
         prices=checked_prices(prices),

@@ -86,8 +86,6 @@ class Limits:
     max_batch_runs: int = 256  # runs in one group commit: while the server works on one, the runs of the last work on their next steps
     max_queued_appends: int = 10_000  # appends that wait for a group commit; further ones wait for room
     max_batch_bytes: int = 4 * 1024 * 1024  # bytes in one group commit
-    max_speculate: int = 1_024  # the most steps that any run may speculate on: they are held in memory, and judged at once
-    max_ahead_bytes: int = 1024 * 1024  # of speculative outputs that a worker collects before it returns them
     max_worker_losses: int = 3  # free re-dispatches of an attempt, then a lost worker counts as a failure of the step
     max_claims: int = 3  # claims of a run without progress, then it is parked as poisoned
     max_verifier_faults: int = 3  # faults in a row about one output, then the run is parked

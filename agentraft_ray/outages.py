@@ -30,7 +30,7 @@ SCOPE = "outage:"
 class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A service that a step needs is unavailable.
 
-    `is_harmless`: to repeat the step does no harm, because nothing was sent, or the service refused it, or the step is `pure`. `endpoint` =
+    `is_harmless`: to repeat the step does no harm, because nothing was sent, or the service refused it. `endpoint` =
     its host and port, "" where the exception does not say. `retry_after_s` = when it wants to be asked again. `has_answered` = the
     step has worked before in this process, so that a mistyped address is unlikely; its host sets that.
     """

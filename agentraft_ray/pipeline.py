@@ -310,7 +310,7 @@ class StepContext(_BaseContext):
         Raises:
             CallFailed: `fn` raised an exception, or the name was already used with other arguments. An unkeyed effect that has failed
                 raises the same error in later attempts.
-            InvalidPipeline: The step votes or is `pure`.
+            InvalidPipeline: The step votes.
             TypeError: The name or an option is invalid.
         """
         _reject_keywords("once", unknown)
@@ -365,7 +365,7 @@ class StepContext(_BaseContext):
             The answer, as an instance of `schema` if that is given.
 
         Raises:
-            InvalidPipeline: The step votes or is `pure`.
+            InvalidPipeline: The step votes.
             TypeError: An argument is invalid, or the question is longer than `Limits.max_payload_bytes`.
         """
         if self.host is None:
@@ -392,7 +392,7 @@ class StepContext(_BaseContext):
 
         Raises:
             CallFailed: The child failed.
-            InvalidPipeline: The step votes or is `pure`.
+            InvalidPipeline: The step votes.
             OutputMismatch: The output does not match `returns`.
         """
         if self.host is None:
@@ -574,9 +574,7 @@ class Step:
     be right; else verifiers reject it.
 
     `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors` gives raises and time-outs a budget of
-    their own. `version` is the part of the fingerprint that you change when the function changes its meaning. `pure` means that the
-    function changes nothing outside of its output: with `wrap(max_speculate=)` it may then also run on an output that is not committed yet,
-    and its own output may be discarded.
+    their own. `version` is the part of the fingerprint that you change when the function changes its meaning.
     """
 
     name: str
@@ -592,7 +590,6 @@ class Step:
     samples: AheadBy | None = None
     version: str = ""
     isolate: Literal["process"] | None = None
-    pure: bool = False
     num_cpus: float | None = None
     num_gpus: float | None = None
     resources: Mapping[str, float] | None = None

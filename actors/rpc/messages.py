@@ -16,7 +16,6 @@ from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.protocol.messages import (
     Announce,
     RunStep,
-    SpeculationReturned,
     StepAsked,
     StepRaised,
     StepReturned,
@@ -108,7 +107,7 @@ class Answered(_Message, frozen=True, tag=1):
     """The outcome of a request, as the run's machine gets it."""
 
     ticket: int
-    event: StepReturned | SpeculationReturned | StepRaised | StepAsked | VerdictReturned
+    event: StepReturned | StepRaised | StepAsked | VerdictReturned
 
 
 class DefinitionMissing(_Message, frozen=True, tag=4):

@@ -9,12 +9,12 @@ from typing import TypeVar
 import msgspec
 
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.messages import CallAcknowledged, Verdict
+from agentraft_ray.protocol.messages import CallAcknowledged
 from agentraft_ray.protocol.plan import StepSpec
 from agentraft_ray.protocol.records import Certificate, Payload, Wait
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ASKING", "JUDGING", "PERMIT", "RUNNING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "Speculation", "leader"]
+__all__ = ["ASKING", "JUDGING", "PERMIT", "RUNNING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "leader"]
 
 T = TypeVar("T")
 
@@ -47,22 +47,6 @@ ASKING = frozenset({Phase.PERMIT, Phase.PROBE})
 """It has asked the breaker, which a run may do while it is parked."""
 
 
-class Speculation(msgspec.Struct, gc=False, eq=False):
-    """The first attempt at a speculative step. It becomes an `Attempt` when the commits before it are in the log.
-
-    `payload` was made from the payload of the step before it, and `verdict` is about exactly that; None: not there yet. `is_sent`: a worker
-    was asked for it. `is_cost_pending`: a worker or a verifier has it, or may have, and its cost is not known yet.
-    """
-
-    step: int
-    permit: object = None
-    payload: Payload | None = None
-    cost: Cost = FREE
-    verdict: Verdict | None = None
-    is_sent: bool = False
-    is_cost_pending: bool = False
-
-
 class RunningEffect(msgspec.Struct, gc=False, eq=False):
     """An effect that the execution `call` has begun and not finished. If that execution ends first, the run waits for it until `due`."""
 
@@ -77,8 +61,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     """One open attempt at the step that `spec` describes.
 
     `calls` maps the numbers of its open calls to the purpose of each (sample number, or -1). `due` is when time alone moves it on (None:
-    never). `cost` sums what it used so far. `votes` holds samples by digest. `speculation` = the speculative steps after it, in order.
-    `verdict` = one that was given while it was speculative, and is still to be acted on.
+    never). `cost` sums what it used so far. `votes` holds samples by digest.
     """
 
     step: int
@@ -111,8 +94,6 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     children: tuple[Wait, ...] = ()  # why its child runs wait, while it is suspended
     children_due: float | None = None
     is_woken: bool = False  # a wait may have ended while the step was still running
-    speculation: list[Speculation] = []
-    verdict: Verdict | None = None
 
 
 def leader(votes: Mapping[T, int]) -> tuple[T | None, int]:

@@ -8,7 +8,7 @@ from agentraft_ray.protocol.attempt import Attempt
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import AttemptStarted
 from agentraft_ray.protocol.run import Run
-from agentraft_ray.taxonomy import FREE, Allowance, Cost
+from agentraft_ray.taxonomy import FREE, Allowance
 
 __all__ = ["UNPRICED", "allowance", "exceeded", "fail", "reserve", "share", "used_up"]
 
@@ -18,25 +18,24 @@ UNPRICED = (
 )
 
 
-def reserve(run: Run, step: int, lineage: int, number: int, sample: int, count: int = 1) -> tuple[str, float] | None:
-    """Reserve what `count` samples of an attempt may cost. (resource, limit) where the budget does not allow it."""
+def reserve(run: Run, step: int, lineage: int, number: int, sample: int) -> tuple[str, float] | None:
+    """Reserve the cost of one execution. Return (resource, limit) if the budget does not allow it."""
     budget = run.policies.budget
     if budget is None:
         return None
-    short = exceeded(run, count)
+    short = exceeded(run)
     if short is None:
-        for one in range(sample, sample + count):
-            run.persist(AttemptStarted(step, lineage, number, one, budget.reserved))
+        run.persist(AttemptStarted(step, lineage, number, sample, budget.reserved))
     return short
 
 
-def exceeded(run: Run, starts: int = 1) -> tuple[str, float] | None:
-    """(resource, limit) of the first limit that so many more dispatches (0: one more verdict) could break."""
+def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
+    """Return (resource, limit) of the first limit that one more execution could exceed, or one more verdict if not `starts`."""
     budget, state = run.policies.budget, run.state
     if budget is None:
         return None
-    charged, needed = state.charged, _times(budget.reserved, starts)
-    if starts and budget.attempts is not None and state.attempts_started + starts > budget.attempts:
+    charged, needed = state.charged, budget.reserved if starts else FREE
+    if starts and budget.attempts is not None and state.attempts_started >= budget.attempts:
         return "attempts", budget.attempts
     if budget.tokens is not None and (charged.tokens + needed.tokens > budget.tokens or charged.tokens >= budget.tokens):
         return "tokens", budget.tokens
@@ -49,19 +48,13 @@ def exceeded(run: Run, starts: int = 1) -> tuple[str, float] | None:
     return None
 
 
-def _times(cost: Cost, count: int) -> Cost:
-    return cost if count == 1 else Cost(cost.tokens * count, None if cost.usd is None else cost.usd * count, cost.seconds * count)
-
-
 def allowance(run: Run, attempt: Attempt) -> Allowance | None:
-    """The most that a verdict about the attempt's output, and those about speculative outputs after it, may cost together: what the budget
-    leaves, and what was reserved for these steps."""
+    """Return the most that a verdict on the attempt's output may cost: the remaining budget plus the attempt's reservation."""
     budget = run.policies.budget
     if budget is None or (budget.tokens is None and budget.usd is None):
         return None
-    these = {(attempt.step, attempt.number), *((one.step, 0) for one in attempt.speculation)}
-    own = sum((one for key, one in run.state.reservations.items() if key[:2] in these), FREE)
-    used = sum((one.cost for one in attempt.speculation), attempt.cost.less(attempt.booked))
+    own = sum((one for key, one in run.state.reservations.items() if key[:2] == (attempt.step, attempt.number)), FREE)
+    used = attempt.cost.less(attempt.booked)
     total = run.state.charged.less(own) + run.late + run.state.priced(used, own)
     usd = float("inf") if total.usd is None else total.usd
     return Allowance(

@@ -192,18 +192,17 @@ class RunMachine(Run):
         return call.token == self.token and call.number in self._calls
 
     def takes_verdict_with(self, call: Call) -> bool:
-        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes or speculation, and with no
+        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes, and with no
         other attempt that could end the run before this one's cost is known."""
         attempt = self._calls.get(call.number) if call.token == self.token and len(self.attempts) == 1 else None
-        if attempt is None or attempt.votes is not None or attempt.speculation:
+        if attempt is None or attempt.votes is not None:
             return False
         return self.state.is_straight or attempt.step not in self.state.histories
 
     def permits(self) -> list[object]:
         """Permits of the breaker that are held now; a host that drops the machine gives them back."""
         own = [permit for attempt in self.attempts.values() for permit in (attempt.permit, attempt.probe)]
-        speculative = [one.permit for attempt in self.attempts.values() for one in attempt.speculation]
-        return [permit for permit in (*own, *speculative) if permit is not None]
+        return [permit for permit in own if permit is not None]
 
     # --- after each event --------------------------------------------------------------------------------------------------
 

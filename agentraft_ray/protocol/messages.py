@@ -35,15 +35,12 @@ __all__ = [
     "ReplayEntry",
     "RunStep",
     "ShutScope",
-    "SpeculationReturned",
     "StepAsked",
     "StepCalled",
     "StepJudged",
     "StepRaised",
     "StepReturned",
-    "StepSamples",
     "Tick",
-    "Verdict",
     "VerdictReturned",
     "Verify",
     "WorkerLost",
@@ -79,35 +76,6 @@ class StepJudged(_Event, frozen=True):
     data: bytes
     cost: Cost
     result: VerificationResult
-
-
-class StepSamples(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the samples of one step returned: each answer with how often it was given, those given first coming first.
-
-    `drawn` counts all samples, also those that were no answer. `basis` = digest of the output of the step before it that all of them were
-    made from; b"" for the first step, whose inputs are in the log.
-    """
-
-    answers: tuple[tuple[bytes, int], ...]
-    drawn: int
-    basis: bytes
-    cost: Cost = FREE
-
-
-class SpeculationReturned(_Event, frozen=True):
-    """A step returned, and so did some speculative steps after it, each based on its worker's candidate for the output before it.
-
-    `steps` has at least the first one. `spent` = the cost of everything else that ran and gave no output.
-    """
-
-    call: Call
-    steps: tuple[StepSamples, ...]
-    spent: Cost = FREE
-
-    @property
-    def cost(self) -> Cost:
-        """What all of it cost."""
-        return sum((step.cost for step in self.steps), self.spent)
 
 
 class StepRaised(_Event, frozen=True):
@@ -183,41 +151,18 @@ class WorkerLost(_Event, frozen=True):
     call: Call
 
 
-class Verdict(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a verifier said about one output, and the wall time that it took, where the verdict's own cost says less."""
-
-    result: VerificationResult | None
-    seconds: float = 0.0
-
-    @property
-    def cost(self) -> Cost:
-        """What the verdict cost."""
-        if self.result is None:
-            return Cost(0, 0.0, self.seconds)
-        cost = self.result.cost
-        return cost if cost.seconds >= self.seconds else Cost(cost.tokens, cost.usd, self.seconds, cost.known_usd)
-
-
 class VerdictReturned(_Event, frozen=True):
-    """A verdict; None answers a request for a second opinion if there is no other mechanism.
-
-    `seconds` as in `Verdict`; `speculative` = verdicts about the first of the speculative outputs after it, in order.
-    """
+    """A verdict and its wall time in seconds. `result` is None if a second opinion was requested and no other verifier exists."""
 
     call: Call
     result: VerificationResult | None
     seconds: float = 0.0
-    speculative: tuple[Verdict, ...] = ()
-
-    @property
-    def verdict(self) -> Verdict:
-        """The verdict that was asked for first."""
-        return Verdict(self.result, self.seconds)
 
     @property
     def cost(self) -> Cost:
-        """What all of them cost."""
-        return sum((verdict.cost for verdict in self.speculative), self.verdict.cost)
+        """The cost of the verdict, including at least its wall time."""
+        cost = FREE if self.result is None else self.result.cost
+        return cost if cost.seconds >= self.seconds else Cost(cost.tokens, cost.usd, self.seconds, cost.known_usd)
 
 
 class PermitGranted(_Event, frozen=True):
@@ -256,7 +201,6 @@ class Tick(_Event, frozen=True):
 AnyEvent = (
     StepReturned
     | StepJudged
-    | SpeculationReturned
     | StepRaised
     | StepCalled
     | StepAsked
@@ -307,10 +251,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class RunStep(_Event, frozen=True):
     """Run a step function. `fresh_worker` = alone in a new worker, since two have been lost with it.
 
-    With `speculate`, the worker may continue with so many of the next steps, each based on its candidate for the output before it, and
-    counts the votes of each step itself; under a budget with no more samples than a majority takes, because more are not reserved. It may
-    also do less: what it does not answer for is asked again. `keys_of` = the run whose idempotency keys it has, "" for its own. `replay`
-    is None if the step has no history.
+    `keys_of` is the run whose idempotency keys the step uses, or "" for its own. `replay` is None if the step has no history.
     """
 
     call: Call
@@ -321,7 +262,6 @@ class RunStep(_Event, frozen=True):
     hint: str | None
     timeout_s: float | None
     fresh_worker: bool
-    speculate: int | None = None
     keys_of: str = ""
     replay: Replay | None = None
 
@@ -331,8 +271,7 @@ class Verify(_Event, frozen=True):
 
     `previous` = the verifier that a second opinion must differ from, "" for a first verdict; for a suspect it is the one in the commit's
     certificate, and where there is no other mechanism the same one judges again. `allowance` = what the verdict may cost under the run's
-    budget, None without one. `speculative` = outputs of the steps after it, in order, each made from the one before: they may be
-    judged as well, within the same allowance.
+    budget, None without one.
     """
 
     call: Call
@@ -343,7 +282,6 @@ class Verify(_Event, frozen=True):
     previous: str
     timeout_s: float
     allowance: Allowance | None = None
-    speculative: tuple[Payload, ...] = ()
 
 
 class CallAcknowledged(_Event, frozen=True):

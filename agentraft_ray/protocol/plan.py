@@ -47,7 +47,6 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     """One step of the block. `parents` are positions in the block; `goal` is the text that its outputs are judged by.
 
     `needs_approval` = "by_output" if a function of the output decides whether a person must approve it; its answer is in the certificate.
-    These are as many fields as there can be: msgspec writes another header for more than 15, and every first fingerprint would be wrong.
     """
 
     name: str
@@ -63,7 +62,6 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     max_samples: int = 0
     version: str = ""
     output_schema: str = ""
-    ahead: bool = False  # its worker may continue with it after the step before, on an output that is not committed yet
 
     def asks_a_person(self, approval: str) -> bool:
         """Whether a person must approve an output whose certificate has this `approval`. Where a function decides about that, only its
@@ -76,7 +74,7 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     the steps of the block have of their own, "" for none; () where no step has one.
 
     `keep_rejected` = what a verifier rejects stays in the store beside the log, which names its digest alone. `host_times_steps` = the host
-    ends a step at its time-out, counted from its real start. `max_speculate` = how many steps may run speculatively. `on_undecided` = what
+    ends a step at its time-out, counted from its real start. `on_undecided` = what
     becomes of an output that verifiers cannot settle: "ask" a person, or "fail" the run. `outage_timeout_s` = how long it waits for an
     unavailable service.
     """
@@ -99,7 +97,6 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     max_inline_bytes: int = 65_536
     host_times_steps: bool = False
     verifier_hold_s: float = 5.0
-    max_speculate: int = 0
     keep_rejected: bool = False
     step_verifiers: tuple[str, ...] = ()
     on_undecided: OnUndecided = "ask"
@@ -188,22 +185,6 @@ class Plan:
             return (index + 1,) if index + 1 < self.size else ()
         return self._children[index]
 
-    def follower(self, index: int) -> int | None:
-        """The step that may speculate on the output of the one at `index`: its only child, if that needs nothing else."""
-        children = self.children(index)
-        if len(children) != 1:
-            return None
-        child = children[0]
-        spec = self.step(child)
-        return child if spec.ahead and not spec.approve_before and len(self.parents(child)) == 1 else None
-
-    def followers(self, index: int) -> Iterator[int]:
-        """The steps that may speculate after the one at `index`, in order."""
-        step = self.follower(index)
-        while step is not None:
-            yield step
-            step = self.follower(step)
-
     def descendants(self, index: int) -> Iterator[int]:
         """All steps that need `index`, directly or not; without itself."""
         if self.is_chain:
@@ -244,7 +225,7 @@ def essence_of(spec: PlanSpec) -> PlanSpec:
     """What makes a pipeline the one that it is: what its steps are, what they need, who judges and approves them. Settings that say how to
     wait, to retry or to spend do not count: a run has those that it was admitted with."""
     usual = StepSpec("", ())
-    kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None, "ahead": False}
+    kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None}
     policies = Policies(verifier=spec.policies.verifier, step_verifiers=spec.policies.step_verifiers)
     return replace(spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies)
 

@@ -442,14 +442,12 @@ class RunResumed(_Record, frozen=True, tag="resumed.1"):
 class CostBooked(_Record, frozen=True, tag="booked.1"):
     """Costs outside of any other record: late replies, attempts that were closed in progress, verifiers that failed.
 
-    `settles` = (step, attempt) of discarded speculative outputs: this is their whole cost, nothing stays reserved for them.
     `given_up` = (step, attempt, sample) of samples that are no longer awaited: their reservation stays charged.
     `unmade` = those that found a service unavailable: nothing stays reserved for them, and they do not count as attempts.
     """
 
     cost: Cost
     at: float
-    settles: tuple[tuple[int, int], ...] = ()
     given_up: tuple[tuple[int, int, int], ...] = ()
     unmade: tuple[tuple[int, int, int], ...] = ()
 

@@ -1,6 +1,6 @@
 """A run as its owner works on it: the state in its log, the attempts in progress, and the decisions that are not appended yet.
 
-The rules of the protocol (`transitions`, `outage`, `speculation`, `budget`) are functions over a `Run`. They read its state,
+The rules of the protocol (`transitions`, `outage`, `budget`) are functions over a `Run`. They read its state,
 and answer with `persist` (a record for the log), `command` (an action that follows the append) and the phase of an attempt.
 """
 
@@ -69,7 +69,7 @@ class Run:
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
-        is_plain = self.policies.breaker and self.policies.budget is None and not self.policies.max_speculate
+        is_plain = self.policies.breaker and self.policies.budget is None
         self.permit_now = permit_now if is_plain else None  # see `transitions._begin_first`
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
@@ -132,15 +132,10 @@ class Run:
         """The next append removes this command from the run's inbox."""
         self._taken += (command_id,)
 
-    def book_late(
-        self,
-        settles: tuple[tuple[int, int], ...] = (),
-        given_up: tuple[tuple[int, int, int], ...] = (),
-        unmade: tuple[tuple[int, int, int], ...] = (),
-    ) -> None:
+    def book_late(self, *, given_up: tuple[tuple[int, int, int], ...] = (), unmade: tuple[tuple[int, int, int], ...] = ()) -> None:
         """Append the costs that no other record has."""
-        if settles or given_up or unmade or (self.late is not FREE and self.late != FREE):
-            self.persist(CostBooked(self.late, self.now, settles, given_up, unmade))
+        if given_up or unmade or (self.late is not FREE and self.late != FREE):
+            self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
 
     # --- the end of a run --------------------------------------------------------------------------------------------------
@@ -207,8 +202,6 @@ class Run:
         self.release(attempt, outcome)
         if attempt.probe is not None:
             self.release_probe(attempt, "released")
-        if attempt.speculation:
-            self.discard_speculation(attempt)
         self.attempts.pop(attempt.step, None)
 
     def abandon(self, attempt: Attempt) -> None:
@@ -227,24 +220,6 @@ class Run:
         if attempt.probe is not None:
             self._commands.append(ReleasePermit(attempt.probe, outcome))
             attempt.probe = None
-
-    def discard_speculation(self, attempt: Attempt, kept: int = 0) -> None:
-        """Discard the speculative outputs after the attempt, except for the first `kept` steps. The reservation for a step of unknown cost
-        stays charged."""
-        if kept >= len(attempt.speculation):
-            return
-        settles = []
-        for one in attempt.speculation[kept:]:
-            self.late = self.late + one.cost
-            if one.verdict is not None:
-                self.late = self.late + one.verdict.cost
-            if one.permit is not None:
-                self._commands.append(ReleasePermit(one.permit, "released"))
-            if one.is_sent and not one.is_cost_pending:
-                settles.append((one.step, 0))
-        del attempt.speculation[kept:]
-        if self.policies.budget is not None:
-            self.book_late(tuple(settles))
 
     # --- names and delays --------------------------------------------------------------------------------------------------
 

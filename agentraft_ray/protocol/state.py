@@ -419,9 +419,7 @@ class RunState:
         self.reservations.clear()
 
     def _started(self, record: AttemptStarted) -> None:
-        if record.step not in self.ready and not self._is_copied() and not self._may_speculate(record.step):  # a fork has its own limits
-            self._refuse(f"step {record.step} is not ready to run, nor may it speculate after one that is")
-        self._check_number(record.step, record.lineage, record.attempt)
+        self._check_attempt(record.step, record.lineage, record.attempt)
         self.reservations[record.step, record.attempt, record.sample] = record.reserved
         self.attempts_started += 1
         self.charged = self.charged + record.reserved
@@ -711,20 +709,12 @@ class RunState:
                 history.attempt += 1
 
     def _booked(self, record: CostBooked) -> None:
-        cost = record.cost
-        self._book(cost)
+        self._book(record.cost)
         for key in record.given_up:
             self.reservations.pop(key, None)
         for key in record.unmade:
             self.charged = self.charged.less(self.reservations.pop(key, FREE))
         self.attempts_started -= len(record.unmade)
-        if record.settles:
-            gone = set(record.settles)
-            for key in [key for key in self.reservations if key[:2] in gone]:
-                reserved = self.reservations.pop(key)
-                if cost.usd is None:  # the price is unknown, but it is at most what was reserved
-                    reserved = Cost(reserved.tokens, 0.0, reserved.seconds)
-                self.charged = self.charged.less(reserved)
 
     # --- what several records share ----------------------------------------------------------------------------------------
 
@@ -793,17 +783,6 @@ class RunState:
             self.charged = self.charged + self.priced(cost, budget.reserved)
             return
         self.charged = self.cost if is_all else self.charged + cost
-
-    def _may_speculate(self, step: int) -> bool:
-        """Whether the step may speculate after a ready one."""
-        for _ in range(self.plan.policies.max_speculate):
-            parents = self.plan.parents(step)
-            if len(parents) != 1 or self.plan.follower(parents[0]) != step:
-                return False
-            step = parents[0]
-            if step in self.ready:
-                return True
-        return False
 
     def _check_attempt(self, step: int, lineage: int, attempt: int) -> None:
         if step not in self.ready:

@@ -12,21 +12,19 @@ from typing import Any
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.identity import digest
 from agentraft_ray.outages import Outage
-from agentraft_ray.protocol import budget, calls, outage, speculation
-from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, Speculation, leader
+from agentraft_ray.protocol import budget, calls, outage
+from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, leader
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
     CommandReceived,
     PermitDenied,
     PermitGranted,
     RunStep,
-    SpeculationReturned,
     StepAsked,
     StepCalled,
     StepJudged,
     StepRaised,
     StepReturned,
-    Verdict,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -131,8 +129,6 @@ def _backs_off(run: Run, attempt: Attempt, history: StepHistory) -> bool:
 def ask_permit(run: Run, attempt: Attempt) -> None:
     """Ask the breaker of the step, if there is one; then dispatch."""
     if not run.policies.breaker:
-        if run.policies.max_speculate:
-            speculation.extend(run, attempt)
         _dispatch(run, attempt)
         return
     attempt.phase = PERMIT
@@ -142,20 +138,12 @@ def ask_permit(run: Run, attempt: Attempt) -> None:
 
 def permit_granted(run: Run, attempt: Attempt, event: PermitGranted) -> None:
     run.close_call(attempt, event.call.number)
-    if attempt.speculation:  # their permits are asked for one after the other
-        attempt.speculation[-1].permit = event.permit
-    else:
-        attempt.permit, attempt.is_probe = event.permit, event.is_probe
-    if not run.policies.max_speculate or not speculation.extend(run, attempt):
-        _dispatch(run, attempt)
+    attempt.permit, attempt.is_probe = event.permit, event.is_probe
+    _dispatch(run, attempt)
 
 
 def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     run.close_call(attempt, event.call.number)
-    if attempt.speculation:  # the attempt has its own permit; only the last speculative step has none
-        attempt.speculation.pop()
-        _dispatch(run, attempt)
-        return
     if run.policies.on_breaker_open == "fail":
         name = run.plan.name(attempt.step)
         message = f"step {name!r}: the breaker {event.scope!r} is open; try again after its cooldown"
@@ -200,9 +188,7 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
     if run.listening:
         run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
-    if attempt.speculation:
-        _send_with_speculation(run, attempt)
-    elif attempt.spec.ahead_by:
+    if attempt.spec.ahead_by:
         _begin_vote(run, attempt)
     else:
         _send(run, attempt, 0)
@@ -231,28 +217,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         return
     timeout_s = attempt.spec.timeout_s
     attempt.due = None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
-    _run_step(run, attempt, sample, sample in attempt.losses and attempt.losses[sample] > 1, None)
-
-
-def _send_with_speculation(run: Run, attempt: Attempt) -> None:
-    """Send the attempt together with its speculative steps, as far as the budget allows. The worker draws all samples."""
-    spec = attempt.spec
-    short = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, 0, spec.ahead_by or 1)
-    if short is not None:
-        budget.fail(run, attempt.step, *short)
-        return
-    speculation.reserve(run, attempt)
-    if spec.ahead_by:
-        attempt.votes, attempt.samples = {}, 1
-    attempt.due = None
-    if spec.timeout_s is not None and not run.policies.host_times_steps:
-        attempt.due = run.now + spec.timeout_s + sum(run.plan.step(one.step).timeout_s or 0.0 for one in attempt.speculation)
-    _run_step(run, attempt, 0, False, len(attempt.speculation))
-
-
-def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, speculate: int | None) -> None:
     attempt.phase = RUNNING
-    state = run.state
     run.command(
         RunStep(
             run.open_call(attempt, sample),
@@ -261,11 +226,10 @@ def _run_step(run: Run, attempt: Attempt, sample: int, fresh_worker: bool, specu
             attempt.number,
             sample,
             attempt.hint,
-            attempt.spec.timeout_s,
-            fresh_worker,
-            speculate,
-            state.keys_of,
-            None if state.is_straight else calls.replay_for(run, attempt),
+            timeout_s,
+            attempt.losses.get(sample, 0) > 1,
+            run.state.keys_of,
+            None if run.state.is_straight else calls.replay_for(run, attempt),
         )
     )
 
@@ -323,8 +287,6 @@ def _wake(run: Run, attempt: Attempt) -> None:
 def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> None:
     run.close_call(attempt, event.call.number)
     attempt.cost = event.cost if attempt.cost is FREE else attempt.cost + event.cost
-    if attempt.speculation:
-        speculation.ran_alone(run, attempt)
     if attempt.away_since or attempt.outage is not None:
         outage.ended(run, attempt)
     if attempt.votes is None:
@@ -332,24 +294,6 @@ def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> No
         judge(run, attempt, event.result if type(event) is StepJudged else None)
         return
     attempt.votes.setdefault(digest(event.data), []).append(event.data)
-    _count_votes(run, attempt)
-
-
-def speculation_returned(run: Run, attempt: Attempt, event: SpeculationReturned) -> None:
-    """The step returned, and so did some of the speculative steps after it."""
-    run.close_call(attempt, event.call.number)
-    run.late = run.late + event.spent
-    first = event.steps[0]
-    attempt.cost = attempt.cost + first.cost
-    if attempt.away_since or attempt.outage is not None:
-        outage.ended(run, attempt)
-    speculation.take_outputs(run, attempt, event)
-    if attempt.votes is None:
-        attempt.payload = run.state.payload_of(first.answers[0][0])
-        judge(run, attempt)
-        return
-    attempt.samples = first.drawn
-    attempt.votes = {digest(answer): [answer] * times for answer, times in first.answers}
     _count_votes(run, attempt)
 
 
@@ -364,7 +308,6 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
         attempt.payload = Payload(winner, len(output), output)
         judge(run, attempt)
         return
-    run.discard_speculation(attempt)
     if attempt.calls:
         return
     if attempt.outage is not None:
@@ -385,7 +328,6 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         _found_away(run, attempt, sample, event)
         return
     attempt.cost = attempt.cost + event.cost
-    speculation.ran_alone(run, attempt)
     if attempt.votes is not None and not event.final:
         if event.cause is FailureCause.TIMED_OUT and run.policies.budget is not None:
             run.book_late(given_up=((attempt.step, attempt.number, sample),))
@@ -404,13 +346,7 @@ def _found_away(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> N
     run.late = run.late + event.cost
     calls.forget_causes(run, attempt, event.causes)
     if run.policies.budget is not None:
-        # A worker that speculates draws all samples itself, in one call, and has not reached the steps that follow.
-        count = attempt.spec.ahead_by if attempt.votes is not None and attempt.samples == 1 else 1
-        unmade = [(attempt.step, attempt.number, one) for one in range(sample, sample + count)]
-        for one in attempt.speculation:
-            unmade += [(one.step, 0, drawn) for drawn in range(run.plan.step(one.step).ahead_by or 1) if one.is_sent]
-        run.book_late(unmade=tuple(unmade))
-    speculation.ran_alone(run, attempt)
+        run.book_late(unmade=((attempt.step, attempt.number, sample),))
     attempt.unmade += 1
     outage.note(run, attempt, event)
     if attempt.votes is None:
@@ -427,12 +363,6 @@ def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
         message = f"{losses} workers were lost while they ran it"
         fail_attempt(run, attempt, FailureCause.WORKER_LOST, message, False)
         return
-    if attempt.speculation:  # any of these steps may have broken the worker
-        attempt.losses = dict.fromkeys(range(attempt.spec.max_samples or 1), losses)
-        run.discard_speculation(attempt)
-        if attempt.spec.ahead_by:
-            _begin_vote(run, attempt)
-            return
     _send(run, attempt, sample)
 
 
@@ -483,6 +413,7 @@ def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -
     if run.listening:
         run.announce("step_verifying", attempt.step, attempt.number)
     if given is not None and not before:
+        attempt.cost = attempt.cost + given.cost
         _take_verdict(run, attempt, given)
         return
     timeout_s = run.policies.verifier_timeout_s
@@ -497,14 +428,13 @@ def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -
             attempt.opinion,
             timeout_s,
             None if run.policies.budget is None else budget.allowance(run, attempt),
-            speculation.outputs(attempt) if attempt.speculation and not attempt.opinion else (),
         )
     )
 
 
 def judge_again(run: Run, attempt: Attempt) -> None:
     """Judge an output that no verifier could judge before, if the budget has something left for that."""
-    short = budget.exceeded(run, starts=0)
+    short = budget.exceeded(run, starts=False)
     if short is not None:
         budget.fail(run, attempt.step, *short)
     else:
@@ -522,27 +452,16 @@ def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
 
 
 def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
-    """Process a verdict, and then those about speculative outputs after it, in order, for as long as each step commits."""
     run.close_call(attempt, event.call.number)
-    result, seconds = event.result, event.seconds
-    if attempt.speculation:
-        speculation.note_verdicts(attempt, event)
-    while attempt.speculation:
-        following = attempt.speculation[0].step
-        _take_verdict(run, attempt, result, seconds)
-        promoted = run.attempts.get(following)
-        if promoted is None or promoted.verdict is None:
-            return
-        attempt, result, seconds, promoted.verdict = promoted, promoted.verdict.result, promoted.verdict.seconds, None
-    _take_verdict(run, attempt, result, seconds)
+    if event.result is not None:
+        attempt.cost = attempt.cost + event.cost
+    _take_verdict(run, attempt, event.result)
 
 
-def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None, seconds: float = 0.0) -> None:
+def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None) -> None:
     if result is None:  # no other mechanism for the repeated output
         _settle_repeat(run, attempt)
         return
-    if seconds or result.cost is not FREE:
-        attempt.cost = attempt.cost + Verdict(result, seconds).cost
     match result.kind:
         case kind if kind is _PASS:
             certificate = _certify_attempt(run, attempt, result)
@@ -556,9 +475,6 @@ def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None,
             reject(run, attempt, result)
         case VerdictKind.ABSTAIN:
             _propose(run, attempt, _certify_attempt(run, attempt, result))
-        case _ if result.short_of and attempt.speculation:  # which has used a part of the budget, and can wait
-            run.discard_speculation(attempt)
-            judge_again(run, attempt)
         case _ if _is_unaffordable(run, attempt, result):
             pass
         case _:
@@ -615,26 +531,8 @@ def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, rem
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
-    speculative = attempt.speculation
-    if speculative:  # or `close` would discard it
-        attempt.speculation = []
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
-    if speculative:
-        _promote(run, speculative)
-
-
-def _promote(run: Run, speculative: list[Speculation]) -> None:
-    """The output that the first of these steps was made from is committed now: what was speculation is an attempt."""
-    one = speculative.pop(0)
-    attempt = run.attempts[one.step] = Attempt(one.step, run.plan.step(one.step), 0, 0, None)
-    attempt.permit, attempt.payload, attempt.cost = one.permit, one.payload, one.cost
-    attempt.verdict, attempt.speculation, attempt.phase = one.verdict, speculative, JUDGING
-    run.announce("step_start", one.step, 0)
-    if one.verdict is None:
-        judge(run, attempt)
-    else:
-        run.announce("step_verifying", one.step, 0)
 
 
 def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
@@ -742,7 +640,6 @@ def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault
         attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
         return
     run.release(attempt, "released")
-    run.discard_speculation(attempt)
     attempt.parked = True
     attempt.phase = Phase.BLOCKED
     attempt.due = outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
@@ -783,7 +680,6 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     """A person decides: about a passing output that needs approval, or one about which verifiers cannot."""
     run.release(attempt, "success" if certificate.passed else "released")  # that it was rejected has been counted
-    run.discard_speculation(attempt)
     attempt.certificate = certificate
     run.persist(_proposal(run, attempt, certificate))
     if certificate.passed or run.policies.on_undecided == "ask":
@@ -854,7 +750,6 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.PROBE, PermitDenied): probe_denied,
     (Phase.RUNNING, StepReturned): returned,
     (Phase.RUNNING, StepJudged): returned,
-    (Phase.RUNNING, SpeculationReturned): speculation_returned,
     (Phase.RUNNING, StepRaised): raised,
     (Phase.RUNNING, StepCalled): calls.called,
     (Phase.RUNNING, StepAsked): asked,

@@ -62,7 +62,6 @@ class RunSettings:
     max_rollback_depth: int = ROLLBACK_DEPTH
     rollback_on_exhaustion: bool = False
     limits: Limits = field(default_factory=Limits)
-    max_speculate: int = 0
     keep_rejected: bool = False
     on_undecided: OnUndecided | None = None  # as the pipeline says
     outage_timeout_s: float = 900.0
@@ -71,13 +70,11 @@ class RunSettings:
 
 @dataclass(frozen=True, slots=True)
 class StepFunction:
-    """What it takes to run a step. `is_async`: it runs on the event loop. `pure` as in `Step`; `votes`: each call is one of several
-    samples."""
+    """What it takes to run a step. `is_async`: it runs on the event loop. `votes`: each call is one of several samples."""
 
     fn: Callable[[StepContext], Any]
     output_type: OutputType
     is_async: bool
-    pure: bool
     votes: bool
 
 
@@ -114,7 +111,7 @@ class CompiledPipeline:
         """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
         return tuple(
-            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.pure, step.samples is not None)
+            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.samples is not None)
             for step, output in pairs
         )
 
@@ -184,8 +181,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
     retry, budget, limits = settings.retry, settings.budget, settings.limits
     if settings.max_rollback_depth < 0:
         raise InvalidConfig(f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches deep rollback off")
-    if not 0 <= settings.max_speculate <= limits.max_speculate:
-        raise InvalidConfig(f"max_speculate={settings.max_speculate} must be from 0 (off) to {limits.max_speculate} (Limits.max_speculate)")
     if settings.on_breaker_open not in {"park", "fail"}:
         raise InvalidConfig(f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'")
     if not 0 <= settings.outage_timeout_s < float("inf"):
@@ -211,7 +206,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.samples.max_samples if step.samples else 0,
                 step.version,
                 output.schema,
-                settings.max_speculate > 0 and _may_speculate(pipeline, position, parents),
             )
         )
     has_own = any(step.verifier is not None for step in pipeline.block)
@@ -234,7 +228,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         limits.max_inline_bytes,
         host_times_steps=True,
         verifier_hold_s=limits.verifier_hold_s,
-        max_speculate=settings.max_speculate,
         keep_rejected=settings.keep_rejected,
         step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
         on_undecided=on_undecided,
@@ -246,17 +239,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         return plan_of(spec)
     except UnicodeEncodeError as error:
         raise InvalidPipeline(f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: {error}") from None
-
-
-def _may_speculate(pipeline: Pipeline, position: int, parents: tuple[int, ...]) -> bool:
-    """Whether the worker of the step before this one of the block may continue with it at once: both are pure, have the same placement, and
-    wait for no one."""
-    block = pipeline.block
-    if len(parents) > 1 or (not parents and pipeline.repeats == 1):
-        return False
-    step, before = block[position], block[parents[0] if parents else -1]
-    alike = (step.num_cpus, step.num_gpus, dict(step.resources or {})) == (before.num_cpus, before.num_gpus, dict(before.resources or {}))
-    return alike and all(one.pure and one.isolate is None and not (one.needs_approval or one.approve_before) for one in (step, before))
 
 
 def budget_spec(budget: Budget) -> BudgetSpec:

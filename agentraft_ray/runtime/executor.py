@@ -11,7 +11,6 @@ import contextvars
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from itertools import chain
 from typing import Any
 
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
@@ -31,7 +30,6 @@ from agentraft_ray.protocol.messages import (
     CallAcknowledged,
     InnerCall,
     RunStep,
-    SpeculationReturned,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -53,7 +51,7 @@ from agentraft_ray.runtime.judging import RunningVerdict, judge
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.scheduler import ActiveRun, Scheduler
-from agentraft_ray.runtime.step_runner import Job, RunningStep, StepRunner, TaskPool, count_executions
+from agentraft_ray.runtime.step_runner import Job, RunningStep, StepRunner, TaskPool
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.telemetry.tracing import RunTrace
 
@@ -273,13 +271,13 @@ class LocalExecutor:
         parents = run.hosted.plan.parents(step)
         near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
         running = call.running = self._runner.prepare(command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call)
-        work: Awaitable[StepReturned | SpeculationReturned | StepRaised] = running.run()
+        work: Awaitable[StepReturned | StepRaised] = running.run()
         if run.trace is not None:
             run.trace.dispatched(command)
             work = run.trace.within(command, work)
         event = await work
         if run.hosted.counter is not None:
-            count_executions(run.hosted.counter, run.state.plan, step, event)
+            run.hosted.counter.ran(step, event.cost.seconds)
         return event
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
@@ -291,9 +289,7 @@ class LocalExecutor:
             work = run.trace.within(command, work)
         event = running.returned(await work)
         if run.hosted.counter is not None:
-            steps = chain((command.step,), run.state.plan.followers(command.step))
-            for step, verdict in zip(steps, (event.verdict, *event.speculative), strict=False):
-                run.hosted.counter.took(step, verdict.seconds)
+            run.hosted.counter.took(command.step, event.seconds)
         return event
 
     async def _see_owner(self, run: LocalRun) -> None:

@@ -144,7 +144,6 @@ class Sharing:
         if isinstance(record, RolledBack):
             changed["removed"] = tuple(sorted((places[step], position) for step, position in record.removed))
         if isinstance(record, CostBooked):
-            changed["settles"] = tuple((places[step], attempt) for step, attempt in record.settles)
             changed["given_up"] = tuple((places[step], attempt, sample) for step, attempt, sample in record.given_up)
         certificate = getattr(record, "certificate", None)
         if certificate is not None:
@@ -165,7 +164,7 @@ def _steps_of(record: Record) -> Iterator[int]:
     if isinstance(record, RolledBack):
         found += [step for step, _ in record.removed]
     if isinstance(record, CostBooked):
-        found += [key[0] for key in (*record.settles, *record.given_up)]
+        found += [key[0] for key in record.given_up]
     return (step for step in found if step >= 0)
 
 

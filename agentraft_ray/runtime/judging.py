@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Step
-from agentraft_ray.protocol.messages import Verdict, VerdictReturned, Verify
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import Payload, is_for_people
+from agentraft_ray.protocol.messages import VerdictReturned, Verify
+from agentraft_ray.protocol.records import is_for_people
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
@@ -27,7 +25,7 @@ from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Spending, VerifyInput, billed, fault
 from agentraft_ray.verifier.prices import pipeline_prices
 
-__all__ = ["RunningVerdict", "follow", "judge", "opinions", "waits_long"]
+__all__ = ["RunningVerdict", "judge", "verdict_about", "waits_long"]
 
 _ANSWER_S_MAX = 10.0
 
@@ -101,7 +99,7 @@ async def verdict_about(
 
 
 class RunningVerdict:
-    """A verdict in progress, with those about speculative outputs, their clock and their bill, so that a cancelled one is booked as well.
+    """A verdict in progress, with its clock and its cost, so that a cancelled verdict is charged too.
 
     `call` is its id at the host; it is in the event.
     """
@@ -130,20 +128,15 @@ class RunningVerdict:
         """The event for a verdict that is no longer awaited: it only carries the bill."""
         return VerdictReturned(self.call, VerificationResult.fault("it was cancelled", cost=self.bill()))
 
-    def returned(self, verdicts: Sequence[Verdict]) -> VerdictReturned:
-        """The event for verdicts that were given; those that have had their bill already are free."""
-        first, *speculative = verdicts if self._billed is None else [_free(verdict) for verdict in verdicts]
-        seconds = first.seconds if speculative or self._billed is not None else self.seconds  # what had to be fetched for it counts too
-        return VerdictReturned(self.call, first.result, seconds, tuple(speculative))
+    def returned(self, result: VerificationResult | None) -> VerdictReturned:
+        """Return the event for a verdict. It is free if `bill` has already reported its cost."""
+        if self._billed is None:
+            return VerdictReturned(self.call, result, self.seconds)
+        return VerdictReturned(self.call, None if result is None else replace(result, cost=FREE))
 
 
-def _free(verdict: Verdict) -> Verdict:
-    return Verdict(None if verdict.result is None else replace(verdict.result, cost=FREE))
-
-
-async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending) -> list[Verdict]:
-    """The verdict that `command` asks for, and those about speculative outputs; None in it if a second opinion is requested and there is no
-    other mechanism.
+async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending) -> VerificationResult | None:
+    """Return the verdict that `command` requests, or None if it requests a second opinion and no other verifier exists.
 
     What the verifier raises is a fault; only cancellation passes through. Raises StoreError when what is to be judged cannot be read.
     """
@@ -152,57 +145,22 @@ async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, sp
         record = await outputs.fetch_record(command.position)
         previous, payload = record.certificate.verifier, record.output
     data = payload.data if payload.data is not None else await outputs.fetch_payload(payload, command.position)
-    parents = outputs.state.plan.parents(command.step)
+    step = command.step
+    parents = outputs.state.plan.parents(step)
     near = outputs.at_hand(parents) or await outputs.fetch(parents)
 
-    def request(step: int, attempt: int, data: bytes, spending: Spending) -> VerifyInput:
+    def request() -> VerifyInput:
         return VerifyInput(
             task=task_copy(outputs.state.task),
             step=hosted.compiled.pipeline.steps[step],
             output=outputs.judged(step, data),
             history=History(outputs, step, near),
-            attempt=attempt,
+            attempt=command.attempt,
             deadline_s=command.timeout_s,
             spending=spending,
         )
 
-    following = follow(outputs.state.plan, command.step, data, command.speculative, near) if command.speculative else []
-    first, is_suspect = (command.step, command.attempt, data), command.output is None
-    return await opinions(hosted.compiled, request, previous, hosted.checked, first, following, spending, is_suspect=is_suspect)
-
-
-async def opinions(
-    compiled: CompiledPipeline,
-    request: Callable[[int, int, bytes, Spending], VerifyInput],
-    previous: str,
-    checked: Callable[[object], VerificationResult],
-    first: tuple[int, int, bytes],
-    speculative: Sequence[tuple[int, bytes]],
-    spending: Spending,
-    *,
-    is_suspect: bool,
-) -> list[Verdict]:
-    """The verdict about `first` (step, attempt, encoded output), and those about the speculative outputs after it; all are requested at the
-    same time and paid for within `spending`. `request` makes of each what the verifier is given. Otherwise as `verdict_about`."""
-
-    async def one(previous: str, *about: Any) -> Verdict:
-        started = time.perf_counter()
-        result = await verdict_about(compiled, about[0], partial(request, *about), previous, checked, is_suspect=is_suspect)
-        return Verdict(result, time.perf_counter() - started)
-
-    if not speculative:
-        return [await one(previous, *first, spending)]
-    return await asyncio.gather(
-        one(previous, *first, spending.part()), *(one("", step, 0, data, spending.part()) for step, data in speculative)
-    )
-
-
-def follow(plan: Plan, step: int, data: bytes, speculative: Iterable[Payload], near: dict[int, bytes]) -> list[tuple[int, bytes]]:
-    """The speculative steps after `step`, each with its encoded output; those outputs, and `data`, that of `step`, are put into `near`."""
-    near[step] = data
-    found = [(one, payload.data) for one, payload in zip(plan.followers(step), speculative, strict=False) if payload.data is not None]
-    near.update(found)
-    return found
+    return await verdict_about(hosted.compiled, step, request, previous, hosted.checked, is_suspect=command.output is None)
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:

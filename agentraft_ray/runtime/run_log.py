@@ -439,7 +439,6 @@ _OPTIONS = {
     "ahead_by": "samples",
     "max_samples": "samples",
     "output_schema": "the type of its output",
-    "ahead": "pure",
     "name": "",
 }
 _POLICIES = {

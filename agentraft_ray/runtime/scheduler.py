@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -33,13 +33,11 @@ from agentraft_ray.protocol.messages import (
     ReleasePermit,
     RunStep,
     ShutScope,
-    SpeculationReturned,
     StepCalled,
     StepJudged,
     StepRaised,
     StepReturned,
     Tick,
-    Verdict,
     VerdictReturned,
     Verify,
 )
@@ -48,7 +46,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits
 from agentraft_ray.runtime.commands import command_event
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.judging import follow, waits_long
+from agentraft_ray.runtime.judging import waits_long
 from agentraft_ray.runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray.runtime.run_log import append_entry
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
@@ -199,9 +197,7 @@ class Executor(Protocol):
         """What the open calls of a run have cost so far, where that is known at once."""
 
 
-def _instant_verdict(
-    run: ActiveRun, step: int, attempt: int, data: bytes, near: Mapping[int, bytes], timeout_s: float
-) -> VerificationResult | None:
+def _instant_verdict(run: ActiveRun, step: int, attempt: int, data: bytes, timeout_s: float) -> VerificationResult | None:
     """The verdict of rules that take no time; None where a verifier must be asked."""
     hosted = run.hosted
     known = hosted.block[step % hosted.width]
@@ -215,7 +211,7 @@ def _instant_verdict(
             return hosted.checked(misfit_verdict(error))
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
-        history = History(run.outputs, step, near)
+        history = History(run.outputs, step, {})
         verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
@@ -227,30 +223,17 @@ def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudge
     """The output of a step with its verdict, where rules give one at once. A trace shows the `Verify` that this would save."""
     if run.trace is not None or not run.machine.takes_verdict_with(event.call):
         return None
-    verdict = _instant_verdict(run, step, 0, event.data, _NOTHING_NEAR, run.machine.policies.verifier_timeout_s)
+    verdict = _instant_verdict(run, step, 0, event.data, run.machine.policies.verifier_timeout_s)
     if verdict is None:
         run.needs_verifier = event.data
         return None
     return StepJudged(event.call, event.data, event.cost, _counted(run.hosted, step, verdict))
 
 
-def _instant_speculative_verdicts(run: ActiveRun, command: Verify, data: bytes) -> Iterator[Verdict]:
-    """The instant verdicts about the speculative outputs that were made from `data`, up to the first one that does not pass."""
-    near: dict[int, bytes] = {}
-    for step, output in follow(run.hosted.plan, command.step, data, command.speculative, near):
-        verdict = _instant_verdict(run, step, 0, output, near, command.timeout_s)
-        if verdict is None:
-            return
-        yield Verdict(verdict)
-        if not verdict.passed:
-            return
-
-
 R = TypeVar("R", bound=ActiveRun)
 
 _APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
-_NOTHING_NEAR: Mapping[int, bytes] = {}
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
@@ -373,9 +356,9 @@ class Scheduler(Generic[R]):
             return
         known = run.hosted.block[step % run.hosted.width]
         try:
-            if type(event) is StepReturned or type(event) is SpeculationReturned:
+            if type(event) is StepReturned:
                 known.has_returned = True
-                if type(event) is StepReturned and (judged := _judged_at_once(run, step, event)) is not None:
+                if (judged := _judged_at_once(run, step, event)) is not None:
                     self._verdicts.append((run, judged))
                     return
             elif type(event) is VerdictReturned:
@@ -606,16 +589,12 @@ class Scheduler(Generic[R]):
         data = None if command.output is None or command.previous else command.output.data  # a long output may be in the store only
         if data is run.needs_verifier:
             data = run.needs_verifier = None
-        if (
-            data is None
-            or (verdict := _instant_verdict(run, command.step, command.attempt, data, _NOTHING_NEAR, command.timeout_s)) is None
-        ):
+        if data is None or (verdict := _instant_verdict(run, command.step, command.attempt, data, command.timeout_s)) is None:
             self.executor.verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)
-        speculative = tuple(_instant_speculative_verdicts(run, command, data)) if command.speculative and verdict.passed else ()
-        self._verdicts.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict, 0.0, speculative))))
+        self._verdicts.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict))))
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
@@ -623,9 +602,6 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
     hosted = run.hosted
     if run.trace is not None:
         run.trace.judged(event)
-    if hosted.counter is not None and event.speculative:
-        for following, verdict in zip(hosted.plan.followers(step), event.speculative, strict=False):
-            hosted.counter.judged(following, verdict.result)
     result = None if event.result is None else _counted(hosted, step, event.result)
     return event if result is event.result else msgspec.structs.replace(event, result=result)
 

@@ -14,25 +14,13 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
-from itertools import chain
 from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
-from agentraft_ray.identity import digest
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.attempt import leader
-from agentraft_ray.protocol.messages import (
-    Replay,
-    RunStep,
-    SpeculationReturned,
-    StepAsked,
-    StepRaised,
-    StepReturned,
-    StepSamples,
-)
-from agentraft_ray.protocol.plan import Plan, StepSpec
+from agentraft_ray.protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray.protocol.records import TaskRecord
 from agentraft_ray.runtime.child_runs import ChildDefinitions
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, StepFunction
@@ -47,10 +35,9 @@ from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
 from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 from agentraft_ray.telemetry.logs import running_step
-from agentraft_ray.telemetry.metrics import PipelineCounter
 from agentraft_ray.tracebacks import at_work
 
-__all__ = ["Job", "RunningStep", "SpeculativeSteps", "StepHost", "StepRunner", "TaskPool", "count_executions", "ends_us"]
+__all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "ends_us"]
 
 
 T = TypeVar("T")
@@ -72,8 +59,7 @@ class StepHost(Protocol):
 class RunningStep:
     """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
 
-    The clock starts when the function does: waiting for a thread does not count. Without a `host` it is speculative, and can record
-    nothing. `replay` is the history for its journal.
+    The clock starts when the function does: waiting for a thread does not count. `replay` is the history for its journal.
     """
 
     __slots__ = (
@@ -105,8 +91,8 @@ class RunningStep:
         step: int,
         ctx: StepContext,
         timeout_s: float | None,
-        host: StepHost | None = None,
-        replay: Replay | None = None,
+        host: StepHost,
+        replay: Replay | None,
     ) -> None:
         function: StepFunction = compiled.functions[step % compiled.plan.width]
         self.call = call
@@ -200,15 +186,13 @@ class RunningStep:
             root = root.child(b"sample %d" % self._ctx.sample)
             replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
-        recorder = None if self._host is None else self._host.recorder()
-        execution = Execution(loop, self, recorder, replay, compiled.limits, compiled.plan.policies.outage_timeout_s)
-        restriction = "votes" if function.votes else "is pure" if function.pure or recorder is None else ""
+        execution = Execution(loop, self, self._host.recorder(), replay, compiled.limits, compiled.plan.policies.outage_timeout_s)
+        restriction = "votes" if function.votes else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)
 
     def suspend(self) -> None:
         """See `HostedAttempt`."""
-        if self._host is not None:
-            self._host.stop(self)
+        self._host.stop(self)
 
     @contextmanager
     def clock_stopped(self) -> Iterator[None]:
@@ -228,7 +212,7 @@ class RunningStep:
         left_s = self.left_s()
         if self._timer is not None:
             self._timer.cancel()
-        if left_s is not None and self._host is not None:
+        if left_s is not None:
             self._timer = self._loop.call_later(max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout)
 
     def _check_timeout(self) -> None:
@@ -251,7 +235,6 @@ class RunningStep:
 
     def expire(self) -> None:
         """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
-        assert self._host is not None
         self._loop.call_soon_threadsafe(self._host.stop, self)
 
     def bill(self) -> Cost:
@@ -322,8 +305,6 @@ class RunningStep:
             _log.warning(
                 "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about
             )
-        if away is not None and self._function.pure:
-            away = msgspec.structs.replace(away, is_harmless=True)
         causes = () if execution is None or error is None else execution.causes_of(error, is_outage=away is not None)
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
 
@@ -357,142 +338,6 @@ def ends_us(error: BaseException) -> bool:
     return isinstance(error, KeyboardInterrupt)
 
 
-class SpeculativeSteps:
-    """A step with its speculative successors, and their bill. `call` is its id at the host; it is in the event."""
-
-    timeout_s = None  # each of its steps has its own, checked here
-    is_async = False
-
-    def __init__(
-        self,
-        runner: StepRunner,
-        asked: RunStep,
-        run_id: str,
-        task: TaskRecord,
-        outputs: CommittedOutputs,
-        near: dict[int, bytes],
-        compiled: CompiledPipeline,
-    ) -> None:
-        """`near` = the encoded outputs of the first step's parents, by step; the speculative steps add their own."""
-        self.call = asked.call
-        self._runner = runner
-        self._asked = asked
-        self._run_id = run_id
-        self._task = task
-        self._outputs = outputs
-        self._near = near
-        self._compiled = compiled
-        self._running: set[RunningStep] = set()
-        self._spent = FREE
-
-    async def run(self) -> SpeculationReturned | StepRaised:
-        """Run until a step has no output, or as far as was asked. Only cancellation passes through."""
-        plan, made, basis, size = self._compiled.plan, list[StepSamples](), b"", 0
-        step: int | None = self._asked.step
-        spent = FREE
-        while step is not None:
-            outcome = await self._step(step, basis, is_first=not made)
-            if isinstance(outcome, StepRaised):
-                if not made:
-                    return outcome
-                spent = outcome.cost
-                break
-            made.append(outcome)
-            answer, lead = leader(dict(outcome.answers))
-            size += sum(len(one) for one, _ in outcome.answers)
-            if answer is None or lead < plan.step(step).ahead_by or len(made) > (self._asked.speculate or 0):
-                break
-            if size > self._compiled.limits.max_ahead_bytes:
-                break
-            self._near[step], basis = answer, digest(answer)
-            step = plan.follower(step)
-        return SpeculationReturned(self.call, tuple(made), spent)
-
-    def left_s(self) -> None:
-        """It has no time-out itself."""
-
-    def bill(self) -> Cost:
-        """What it has used so far."""
-        return sum((running.bill() for running in self._running), self._spent)
-
-    def raised(self, error: BaseException) -> StepRaised:
-        """The event for speculation that ended in `error`."""
-        return StepRaised(self.call, FailureCause.RAISED, described(error), self.bill(), traceback=traceback_of(error))
-
-    def called_off(self) -> StepRaised:
-        """The event for speculation that is no longer awaited: it only carries the bill."""
-        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
-
-    async def _step(self, step: int, basis: bytes, *, is_first: bool) -> StepSamples | StepRaised:
-        spec = self._compiled.plan.step(step)
-        before = self._spent
-        if spec.timeout_s is None:
-            return await self._vote(step, spec, basis, is_first=is_first)
-        try:
-            async with asyncio.timeout(spec.timeout_s) as timer:
-                return await self._vote(step, spec, basis, is_first=is_first)
-        except TimeoutError:
-            if not timer.expired():
-                raise
-            cost = self.bill().less(before)
-            self._running.clear()
-            self._spent = before + cost
-            return StepRaised(self.call, FailureCause.TIMED_OUT, f"it did not return within {spec.timeout_s} s", cost)
-
-    async def _vote(self, step: int, spec: StepSpec, basis: bytes, *, is_first: bool) -> StepSamples | StepRaised:
-        """One answer, or as many samples as it takes until one is ahead: under a budget no more than were reserved."""
-        answers: dict[bytes, int] = {}
-        drawn, cost, wanted = 0, FREE, spec.ahead_by or 1
-        away: StepRaised | None = None
-        is_metered = self._compiled.plan.policies.budget is not None
-        while wanted > 0:
-            samples = [self._sample(step, number, is_first=is_first) for number in range(drawn, drawn + wanted)]
-            for event in await asyncio.gather(*samples) if wanted > 1 else [await samples[0]]:
-                cost = cost + event.cost
-                if isinstance(event, StepReturned):
-                    answers[event.data] = answers.get(event.data, 0) + 1
-                elif not spec.ahead_by or event.final:
-                    return StepRaised(self.call, event.cause, event.message, cost, event.final, event.traceback, event.outage)
-                elif event.outage is not None:
-                    away = event
-            if away is not None and not answers:
-                return StepRaised(self.call, away.cause, away.message, cost, traceback=away.traceback, outage=away.outage)
-            drawn += wanted
-            _, lead = leader(answers)
-            wanted = 0 if is_metered or away is not None else min(spec.ahead_by - lead, spec.max_samples - drawn)
-        return StepSamples(tuple(answers.items()), drawn, basis, cost)
-
-    async def _sample(self, step: int, sample: int, *, is_first: bool) -> StepReturned | StepRaised:
-        asked, compiled = self._asked, self._compiled
-        context = StepContext(
-            task_copy(self._task),
-            AncestorOutputs(self._outputs, step, self._near),
-            asked.attempt if is_first else 0,
-            asked.hint if is_first else None,
-            self._run_id,
-            compiled.plan.name(step),
-            asked.lineage if is_first else 0,
-            sample,
-            keys_of=asked.keys_of,
-            prices=compiled.prices,
-        )
-        running = RunningStep(self._runner, self.call, compiled, step, context, None)
-        self._running.add(running)
-        event = await running.run()
-        self._running.discard(running)
-        self._spent = self._spent + event.cost
-        return event
-
-
-def count_executions(counter: PipelineCounter, plan: Plan, step: int, event: StepReturned | SpeculationReturned | StepRaised) -> None:
-    """Count the steps that were run for an event about `step`, each with the seconds that it took."""
-    if not isinstance(event, SpeculationReturned):
-        counter.ran(step, event.cost.seconds)
-        return
-    for one, made in zip(chain((step,), plan.followers(step)), event.steps, strict=False):
-        counter.ran(one, made.cost.seconds)
-
-
 class StepRunner:
     """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
 
@@ -510,10 +355,8 @@ class StepRunner:
         outputs: CommittedOutputs,
         near: dict[int, bytes],
         host: StepHost,
-    ) -> RunningStep | SpeculativeSteps:
+    ) -> RunningStep:
         """An attempt that is about to `run`. `near` = the encoded outputs of its parents, by step."""
-        if asked.speculate is not None:
-            return SpeculativeSteps(self, asked, run_id, task, outputs, near, compiled)
         step, plan = asked.step, compiled.plan
         context = StepContext(
             task_copy(task),

@@ -172,14 +172,13 @@ _RECOVERY_S_MAX = 300.0
 
 
 class Game(msgspec.Struct, frozen=True):
-    """`k` = how far a vote must be ahead; of `members` verifiers `needed` must pass; `max_speculate` as in `wrap`."""
+    """`k` = how far a vote must be ahead; of `members` verifiers `needed` must pass."""
 
     discs: int
     rates: Rates
     k: int = 3
     members: int = 3
     needed: int = 2
-    max_speculate: int = 512
 
     @property
     def steps(self) -> int:
@@ -217,7 +216,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """The program; 0 when the game went as it must, 1 otherwise."""
     options = _parser().parse_args(arguments)
     rates = Rates(**{field: getattr(options, field) for field in Rates.__struct_fields__})
-    game = Game(options.discs or (_QUICK_DISCS if options.quick else _DISCS), rates, max_speculate=options.max_speculate)
+    game = Game(options.discs or (_QUICK_DISCS if options.quick else _DISCS), rates)
     directory = Path(tempfile.mkdtemp(prefix="million-", dir=options.directory)).resolve()
     machine = describe_machine(directory)
     print(f"{game.discs} discs, {game.steps:,} steps")
@@ -249,7 +248,7 @@ def play(
     with Cluster.launch(
         name="million", directory=directory, workers=workers, worker_cpus=0.0, verifier_cpus=0.0, log_to_driver=False
     ) as cluster:
-        coordinator = wrap(game.pipeline, verifier=game.verifier, max_speculate=game.max_speculate, cluster=cluster)
+        coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
         watch, began = _Watch(cluster, server), time.monotonic()
         run = cluster.submit(coordinator, game.task())  # type: ignore[arg-type]
         while True:
@@ -402,7 +401,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--kill", type=float, nargs="?", const=0.5, metavar="SHARE", help="kill -9 the coordinator there (default: halfway)"
     )
-    parser.add_argument("--max-speculate", type=int, default=512, help="steps that may run speculatively; 0: none (default 512)")
     parser.add_argument("--workers", type=int, default=2, help="worker processes (default 2)")
     parser.add_argument("--directory", help="where the run's own directory goes (default: the system's temporary one)")
     parser.add_argument("--json", metavar="FILE", help="write the findings there")

@@ -194,7 +194,7 @@ def _pipeline(discs: int, k: int) -> Pipeline:
         pegs = start(discs) if number == 1 else ctx.outputs[f"{MOVE}[{number - 2}]"]["pegs"]
         return _answer(rates_in(**ctx.task.inputs), ctx, number, pegs)
 
-    step = Step(MOVE, move, goal="Make the next move", criticality=Criticality.LOW, samples=AheadBy(k, SAMPLES_MAX), pure=True)
+    step = Step(MOVE, move, goal="Make the next move", criticality=Criticality.LOW, samples=AheadBy(k, SAMPLES_MAX))
     return Pipeline.repeat(step, moves_of(discs), name=f"hanoi{discs}")
 
 

@@ -51,27 +51,24 @@ _PLAIN = str.maketrans(" ", "-", "()")
 class System(msgspec.Struct, frozen=True):
     """One way to run the chain: a program and what it stores in. `needs` = the distributions without which it is skipped.
 
-    `ahead`: its steps say that they change nothing outside, so that they may run before the step before them is committed. `calls`: it is
-    one step that makes recorded calls.
+    `calls`: it is one step that makes recorded calls.
     """
 
     name: str
     store: str
     module: str
     needs: tuple[str, ...] = ()
-    ahead: bool = False
     calls: bool = False
 
     @property
     def label(self) -> str:
         if self.name == OURS:
-            return f"{OURS} (ahead)" if self.ahead else f"{OURS} (calls)" if self.calls else OURS
+            return f"{OURS} (calls)" if self.calls else OURS
         return f"{self.name} ({self.store})"
 
 
 SYSTEMS = (
     System(OURS, "", f"{_PROGRAMS}.agentraft_chain"),
-    System(OURS, "", f"{_PROGRAMS}.agentraft_chain", ahead=True),
     System(OURS, "", f"{_PROGRAMS}.agentraft_calls", calls=True),
     System("LangGraph", "none", f"{_PROGRAMS}.langgraph_chain", ("langgraph",)),
     System("LangGraph", "memory", f"{_PROGRAMS}.langgraph_chain", ("langgraph",)),
@@ -132,10 +129,6 @@ class Comparison(msgspec.Struct, frozen=True):
     @property
     def ours(self) -> Figures | None:
         return self._ours(OURS)
-
-    @property
-    def ahead(self) -> Figures | None:
-        return self._ours(f"{OURS} (ahead)")
 
     @property
     def calls(self) -> Figures | None:
@@ -284,7 +277,7 @@ def _measure(plan: _Plan, system: System, runs: int, directory: Path) -> Answer:
         if system.store == "postgres":
             where = stack.enter_context(postgres_server(directory))
         asked: dict[str, object] = {"runs_at_a_time": runs, "steps": plan.steps, "repetitions": plan.repetitions, "seconds": plan.seconds}
-        asked |= {"store": "ahead" if system.ahead else system.store, "where": where}
+        asked |= {"store": system.store, "where": where}
         python = sys.executable if system.name == OURS else str(plan.python)
         command = [python, "-m", system.module, msgspec.json.encode(asked).decode()]
         done = subprocess.run(  # noqa: S603 - our own arguments, no shell
@@ -334,11 +327,11 @@ def report(found: Comparison) -> Iterator[str]:
     yield f"\nSteps per second in runs of {found.steps_per_run} trivial steps, medians"
     yield paragraph(
         f"{OURS} also judges every step and fences its log; the others record what a step returned. Compare the ratios, not the figures. "
-        "ours: our steps per second over its; ahead: those of steps that change nothing outside, so a run goes on before their commits."
+        "ours: our steps per second over its."
     )
     rows = [_row(one, found) for one in found.figures if not one.system.calls]
     common = f"at {COMMON_RUNS}"
-    yield "\n" + table(("", "best", "runs", "ours", "ahead", common, "ours", "ahead"), rows)
+    yield "\n" + table(("", "best", "runs", "ours", common, "ours"), rows)
     yield from _call_lines(found)
     yield "\nA finished step survives (by the settings that each one read back)"
     for one in found.figures:
@@ -371,10 +364,9 @@ def _call_lines(found: Comparison) -> Iterator[str]:
 
 def _row(one: Figures, found: Comparison) -> tuple[str, ...]:
     common = one.by_runs.get(COMMON_RUNS)
-    bests = [_times(ratio_of_bests(ours, one)) for ours in (found.ours, found.ahead)]
-    at_common = [_times(ratio_at(COMMON_RUNS, ours, one)) for ours in (found.ours, found.ahead)]
+    best, at_common = _times(ratio_of_bests(found.ours, one)), _times(ratio_at(COMMON_RUNS, found.ours, one))
     median = f"{common.median:,.0f}" if common else "-"
-    return (one.system.label, f"{one.best.median:,.0f}", f"{one.best_runs:,}", *bests, median, *at_common)
+    return (one.system.label, f"{one.best.median:,.0f}", f"{one.best_runs:,}", best, median, at_common)
 
 
 def _times(ratio: float | None) -> str:

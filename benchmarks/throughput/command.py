@@ -7,7 +7,7 @@ import os
 import statistics
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
@@ -36,7 +36,6 @@ class Measurement(msgspec.Struct, frozen=True):
     steps_per_run: int
     ours: dict[int, tuple[LoadSample, ...]]  # by runs at a time
     bare: dict[int, tuple[LoopSample, ...]]
-    ahead: dict[int, tuple[LoadSample, ...]]  # the same chains, of steps that may run ahead of commits
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -50,8 +49,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     runs = options.runs_at_a_time or (_RUNS[:4] if options.quick else _RUNS)
     with tempfile.TemporaryDirectory(prefix="throughput-", dir=base) as work:
         machine = describe_machine(Path(work))
-        ours, bare, ahead = _side_by_side(Path(work) / "side", runs, options.steps, repetitions, seconds)
-    measured = Measurement(machine, os.getloadavg()[0], options.steps, ours, bare, ahead)
+        ours, bare = _side_by_side(Path(work) / "side", runs, options.steps, repetitions, seconds)
+    measured = Measurement(machine, os.getloadavg()[0], options.steps, ours, bare)
     for text in lines_of(measured):
         print(text if "\n" in text else paragraph(text, "  "))
     write_figures(measured, options.json)
@@ -85,11 +84,10 @@ def _own_cpu_us(sample: LoadSample) -> float:
 
 def _side_by_side(
     directory: Path, runs: Iterable[int], steps: int, repetitions: int, seconds: float
-) -> tuple[dict[int, tuple[LoadSample, ...]], dict[int, tuple[LoopSample, ...]], dict[int, tuple[LoadSample, ...]]]:
-    """Ours, then the bare loop, then ours with speculation, over and over, so that what else the machine does falls on all of them."""
+) -> tuple[dict[int, tuple[LoadSample, ...]], dict[int, tuple[LoopSample, ...]]]:
+    """Ours, then the bare loop, over and over, so that what else the machine does falls on all of them."""
     ours: dict[int, tuple[LoadSample, ...]] = {}
     bare: dict[int, tuple[LoopSample, ...]] = {}
-    ahead: dict[int, tuple[LoadSample, ...]] = {}
     with our_load(directory) as load:
         socket = unquote(urlsplit(EmbeddedServer(directory).url).path)
         with bare_loop(socket) as loop:
@@ -98,11 +96,7 @@ def _side_by_side(
                 for _ in range(repetitions):
                     ours[max_concurrency] = (*ours.get(max_concurrency, ()), load.repetition(max_concurrency, steps, seconds=seconds))
                     bare[max_concurrency] = (*bare.get(max_concurrency, ()), loop.repetition(max_concurrency, steps, seconds=seconds))
-                    ahead[max_concurrency] = (
-                        *ahead.get(max_concurrency, ()),
-                        load.repetition(max_concurrency, steps, seconds=seconds, ahead=True),
-                    )
-    return ours, bare, ahead
+    return ours, bare
 
 
 def lines_of(measured: Measurement) -> Iterator[str]:
@@ -111,17 +105,15 @@ def lines_of(measured: Measurement) -> Iterator[str]:
     yield f"{machine.cores} cores ({machine.cpu}), load {machine.load:.1f} before and {measured.load_after:.1f} at the end"
     yield f"{machine.python}; {machine.disk} with {machine.fsync_us:,.0f} us per small write and fdatasync"
     yield f"\nVerified, fenced, fsync-durable steps on a local cluster; runs of {measured.steps_per_run} steps"
-    yield _load_table(measured, measured.ours)
+    yield _load_table(measured)
     yield "\nCPU us per step, and messages and trips to the store per step"
     yield _cost_table(measured)
-    yield "\nThe same chains, where all steps of a run run speculatively"
-    yield _load_table(measured, measured.ahead)
     yield from _aim_lines(measured)
 
 
-def _load_table(measured: Measurement, ours: Mapping[int, Sequence[LoadSample]]) -> str:
+def _load_table(measured: Measurement) -> str:
     rows = []
-    for runs, samples in ours.items():
+    for runs, samples in measured.ours.items():
         rate, bare, rates = _middle(samples, _rate), _middle(measured.bare[runs], _rate), [sample.steps_per_s for sample in samples]
         p50, p99 = _middle(samples, lambda one: one.p50_ms), _middle(samples, lambda one: one.p99_ms)
         shares = f"{(max(rates) - min(rates)) / rate:.0%}", f"{bare:,.0f}", f"{rate / bare:.2f}"

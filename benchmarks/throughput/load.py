@@ -38,9 +38,9 @@ async def _say(ctx: StepContext) -> str:
 
 
 @cache
-def _chain(steps: int, *, pure: bool = False) -> Pipeline:
-    """A chain of trivial steps; `pure` ones say that they change nothing outside, so that they may run speculatively."""
-    return Pipeline([Step(f"s{index}", _say, pure=pure) for index in range(steps)], name=f"{'pure' if pure else 'chain'}{steps}")
+def _chain(steps: int) -> Pipeline:
+    """Return a chain of trivial steps."""
+    return Pipeline([Step(f"s{index}", _say) for index in range(steps)], name=f"chain{steps}")
 
 
 class LoadSample(msgspec.Struct, frozen=True):
@@ -78,28 +78,24 @@ class OurLoad:
         sizes = {"coordinators": len(self._coordinators), "workers": workers}
         self.settings = {**sizes, "durability": "fsync", "store": "embedded", "verifier": RULES.identity}
         self._meter = CpuMeter(pids | {"server": [server], "driver": [os.getpid()]}, ray_worker=self._coordinators[0])
-        self._rounds: dict[tuple[int, int, bool], int] = {}
+        self._rounds: dict[tuple[int, int], int] = {}
 
-    def repetition(self, runs: int, steps: int = 10, *, seconds: float = 1.0, ahead: bool = False) -> LoadSample:
-        """Keep `runs` runs of `steps` steps going for about `seconds`; the first one of its kind is preceded by a warm-up.
-
-        `ahead`: the steps say that they are pure, and all steps of a run may run speculatively.
-        """
-        rounds = self._rounds.get((runs, steps, ahead))
+    def repetition(self, runs: int, steps: int = 10, *, seconds: float = 1.0) -> LoadSample:
+        """Keep `runs` runs of `steps` steps going for about `seconds`; the first one of its kind is preceded by a warm-up."""
+        rounds = self._rounds.get((runs, steps))
         if rounds is None:
-            self._measure(runs, steps, runs, ahead)  # loads the pipeline and connects, which would make the warm-up look slow
-            warm_up = self._measure(runs, steps, max(runs, _WARM_UP_STEPS // steps), ahead)
-            rounds = self._rounds[runs, steps, ahead] = max(1, round(warm_up.steps_per_s * seconds / steps))
-        return self._measure(runs, steps, max(runs, rounds), ahead)
+            self._measure(runs, steps, runs)  # loads the pipeline and connects, which would make the warm-up look slow
+            warm_up = self._measure(runs, steps, max(runs, _WARM_UP_STEPS // steps))
+            rounds = self._rounds[runs, steps] = max(1, round(warm_up.steps_per_s * seconds / steps))
+        return self._measure(runs, steps, max(runs, rounds))
 
-    def _measure(self, runs_at_a_time: int, steps: int, runs: int, ahead: bool) -> LoadSample:
+    def _measure(self, runs_at_a_time: int, steps: int, runs: int) -> LoadSample:
         prefix = secrets.token_hex(4)
         tasks = (Task("measure", id=f"{prefix}-{number}") for number in itertools.islice(itertools.count(), runs))
         before, cpu_before, started = self.cluster.stats(), self._meter.read(), time.perf_counter()
         taken = np.empty(runs)
-        pipeline = _chain(steps, pure=ahead)
-        settings: dict[str, Any] = {"verifier": RULES, "max_speculate": steps - 1 if ahead else 0}
-        for number, result in enumerate(self.cluster.map(pipeline, tasks, max_concurrency=runs_at_a_time, **settings)):
+        pipeline = _chain(steps)
+        for number, result in enumerate(self.cluster.map(pipeline, tasks, max_concurrency=runs_at_a_time, verifier=RULES)):
             if not result.success:
                 raise RuntimeError(f"run {result.run_id} failed under load: {result.error}")
             taken[number] = result.elapsed_ms

@@ -62,7 +62,7 @@ def test_a_panel_errs_as_binomial_tails_say(members: int, needed: int) -> None:
 
 async def played(rates: Rates, discs: int = 6, k: int = 2, **words: Any) -> tuple[InMemoryCheckpointStore, Any]:
     game, store = Game(discs, rates, k), InMemoryCheckpointStore()
-    coordinator = wrap(game.pipeline, verifier=game.verifier, store=store, **({"max_speculate": 32, "max_retries": 3} | words))
+    coordinator = wrap(game.pipeline, verifier=game.verifier, store=store, **({"max_retries": 3} | words))
     result = await coordinator.run(game.task())
     await coordinator.close()
     return store, result
@@ -82,14 +82,6 @@ async def test_votes_and_the_panel_keep_errors_out() -> None:
     assert (found.outcome, found.wrong_moves, found.errors_shipped) == ("succeeded", 0, 0)
     assert found.rejected_wrong > 0  # some wrong answers had won their vote
     assert found.samples > 2 * 127
-
-
-@pytest.mark.parametrize("max_speculate", [0, 32])
-async def test_the_same_errors_are_made_however_far_steps_speculate(max_speculate: int) -> None:
-    store, _ = await played(Rates(wrong=0.1, seed=3), discs=6, max_speculate=max_speculate)
-    found = await audit(store, "hanoi", 6)
-    assert found.is_sound
-    assert (found.commits, found.rejected_wrong, found.rejected_right) == (63, 0, 0)
 
 
 async def test_what_blind_verifiers_let_through_is_found() -> None:

@@ -30,7 +30,6 @@ def _figures(label: str, settings: dict[str, str] | None = None, **by_runs: tupl
 
 
 OUR_FIGURES = _figures(OURS, {"durability": "fsync"}, at_64=(9_000.0, 10_000.0, 12_000.0), at_256=(20_000.0,))
-AHEAD_FIGURES = _figures(f"{OURS} (ahead)", {"durability": "fsync"}, at_64=(30_000.0,))
 THEIR_FIGURES = _figures("LangGraph (sqlite)", {"journal_mode": "wal", "synchronous": "2"}, at_16=(500.0,), at_64=(400.0, 400.0, 300.0))
 
 
@@ -51,9 +50,9 @@ def test_there_is_no_ratio_without_ours_of_ours_or_where_one_was_not_measured() 
 
 
 def test_the_table_shows_ratios_promises_and_settings(tmp_path: Path) -> None:
-    text = _comparison(tmp_path, OUR_FIGURES, AHEAD_FIGURES, THEIR_FIGURES, **{"DBOS (sqlite)": "dbos not installed"})
+    text = _comparison(tmp_path, OUR_FIGURES, THEIR_FIGURES, **{"DBOS (sqlite)": "dbos not installed"})
     row = next(line for line in text.splitlines() if line.startswith("LangGraph (sqlite)"))
-    assert row.split() == "LangGraph (sqlite) 500 16 40.0x 60.0x 400 25.0x 75.0x".split()
+    assert row.split() == "LangGraph (sqlite) 500 16 40.0x 400 25.0x".split()
     assert "dbos not installed" in text
     assert "kill -9 and a power cut (fsync); journal_mode wal, synchronous 2" in " ".join(text.split())
     assert max(map(len, text.splitlines())) <= 80
@@ -72,7 +71,7 @@ def test_recorded_calls_stand_beside_the_steps_of_the_others(tmp_path: Path) -> 
 def test_without_ours_the_table_has_dashes(tmp_path: Path) -> None:
     text = _comparison(tmp_path, THEIR_FIGURES)
     row = next(line for line in text.splitlines() if line.startswith("LangGraph (sqlite)"))
-    assert [row.split()[column] for column in (4, 5, 7, 8)] == ["-"] * 4
+    assert [row.split()[column] for column in (4, 6)] == ["-"] * 2
 
 
 @pytest.mark.parametrize(("load", "warned"), [(1.0, False), (7.0, True)])

@@ -244,7 +244,7 @@ def test_script_pipeline_without_import_path_must_be_named(agentraft: Agentraft,
     script = "from agentraft_ray import *; from more import gated; wrap(Pipeline(gated.block, name='own'), store='embedded', {})"
     script += ".run_sync(Task('g', id='{}'))"
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
-    for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "max_speculate=2"), ("moved", "max_retries=7")):
+    for run_id, options in (("scripted", "max_retries=7"), ("cancelled", "max_rollback_depth=1"), ("moved", "max_retries=7")):
         subprocess.run([sys.executable, "-c", script.format(options, run_id)], cwd=project, env=settings, check=True)
     assert "[serve.pipelines]" in agentraft("resume", "scripted", code=1).err
     agentraft("cancel", "moved")

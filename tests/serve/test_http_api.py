@@ -311,7 +311,7 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
     [
         {},
         {"on_breaker_open": "park", "max_retries": 1, "keep_rejected": True},
-        {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "max_speculate": 4, "max_rollback_depth": 0},
+        {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "max_rollback_depth": 0},
         {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3, max_inline_bytes=1_000))},
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],

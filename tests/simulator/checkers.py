@@ -123,11 +123,10 @@ class Checkers:
     # --- workers -----------------------------------------------------------------------------------------------------------
 
     def executing(self, new: Execution, excused: bool) -> None:
-        """A worker begins. `excused` = its owner cannot know that it lost the run: its clock stood still. Nor does a speculating
-        worker know at once that its owner has: what it makes then is never used."""
+        """A worker begins. `excused` = its owner cannot know that it lost the run: its clock stood still."""
         log = self.logs.get(new.run)
         if log is None or log.owner != new.token or new.token in log.doubtful:
-            if not excused and not self.failovers and not new.is_unasked:
+            if not excused and not self.failovers:
                 raise Violation("law 3: a stale owner starts nothing", f"{new.run}: {new} while {log and log.owner} owns it")
             self.seen["stale execution"] += 1
             if log is not None:

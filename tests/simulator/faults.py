@@ -44,8 +44,6 @@ class Faults:
     service_away: float = 0.0  # what a step needs is away, and stays so for a while
     bad_output: float = 0.0
     same_bad_again: float = 0.0  # of the bad outputs: the very bytes that were rejected
-    ends_early: float = 0.0  # of what may speculate, or be judged in speculation: less of it is done
-    goes_astray: float = 0.0  # a worker that speculates on a vote: it continues with another answer than the one that wins
     verdict_fault: float = 0.0
     verdict_abstains: float = 0.0
     verdict_wrong: float = 0.0
@@ -95,8 +93,6 @@ _CEILINGS = {
     "service_away": 0.15,
     "bad_output": 0.6,
     "same_bad_again": 0.8,
-    "ends_early": 0.3,
-    "goes_astray": 0.8,
     "verdict_fault": 0.3,
     "verdict_abstains": 0.15,
     "verdict_wrong": 0.3,

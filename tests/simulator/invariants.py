@@ -14,7 +14,6 @@ from agentraft_ray.protocol.records import (
     CallRecorded,
     Certificate,
     CommandTaken,
-    CostBooked,
     OutputProposed,
     Record,
     RolledBack,
@@ -25,7 +24,7 @@ from agentraft_ray.protocol.records import (
     SuspectCleared,
     WaitKind,
 )
-from tests.simulator.log_model import LogModel, digest_of
+from tests.simulator.log_model import LogModel
 from tests.simulator.scenario import STEP_TOKENS_MAX, needs_a_person
 from tests.simulator.tally import Execution, Tally
 
@@ -190,20 +189,6 @@ def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str
     return None
 
 
-def settled_is_known(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Law 5: what is reserved for an attempt is given back only for all that the attempt has cost, when that is known."""
-    if not isinstance(record, CostBooked) or log.owner in log.doubtful:  # what began after it counts records that were lost since
-        return None
-    spent = 0
-    for key in record.settles:
-        mine = [one for one in tally.executed(log.run) if one.token == log.owner and (one.step, one.attempt) == key]
-        began = [one for one in mine if one.began_at > log.started_at.get(key, -1)]
-        if not all(one.is_told for one in began):
-            return f"step {key[0]} is settled, and its owner has not heard what attempt {key[1]} has cost"
-        spent += sum(one.tokens for one in began)
-    return f"{spent} tokens are settled with {record.cost.tokens}" if spent > record.cost.tokens else None
-
-
 def end_is_true(log: LogModel, record: Record, tally: Tally) -> str | None:
     """A run succeeds with every step committed, is cancelled only by a command, and fails for a reason that the log shows."""
     if not isinstance(record, RunFinished):
@@ -313,7 +298,6 @@ RECORD_LAWS: tuple[RecordLaw, ...] = (
     command_was_given,
     retries_are_bounded,
     waiting_costs_no_retries,
-    settled_is_known,
     end_is_true,
     ends_after_its_children,
     effects_are_awaited,
@@ -328,8 +312,6 @@ RECORD_LAWS: tuple[RecordLaw, ...] = (
 def runs_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """Law 4, and persist before act: what is begun is open in the log, on inputs that stand in it."""
     step = new.step
-    if new.depth or (new.is_unasked and (log.finished is not None or log.parked is not None)):  # its worker has not heard of that yet
-        return
     if log.finished is not None:
         yield f"step {step} runs after the end of its run"
     if log.parked is not None:
@@ -348,54 +330,16 @@ def runs_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[s
         yield f"step {step} runs before a person let it"
 
 
-def speculates_near_what_is_open(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
-    """A speculative step is allowed to be one, is not far from what is open, and builds on what the step before it has just made."""
-    if not new.depth:
-        return
-    step, at_most = new.step, log.plan.policies.max_speculate
-    if new.depth > at_most:
-        yield f"step {step} runs {new.depth} steps ahead of a commit, allowed are {at_most}"
-    if step in log.commits:
-        yield f"step {step} runs speculatively, and is committed itself"
-    before = step
-    for _ in range(new.depth):
-        may = log.spec(before).ahead and not log.spec(before).approve_before and len(log.parents[before]) == 1
-        if not may:
-            yield f"step {step} runs {new.depth} steps ahead of a commit, and step {before} must not run before what it needs is committed"
-            return
-        before = log.parents[before][0]
-    mine = [one for one in tally.executed(log.run) if one.token == new.token]
-    asked = next((one for one in reversed(mine) if one.step == before and not one.depth), None)
-    if asked is None:
-        yield f"step {step} runs speculatively after step {before}, which its owner has not asked for"
-        return
-    parent = log.parents[step][0]
-    if new.inputs not in {digest_of(log.task, one.output) for one in mine if one.step == parent and one.output is not None}:
-        yield f"step {step} runs speculatively on inputs that nobody has made under this owner"
-    is_over = log.finished is not None or asked.lineage != log.lineage[before] or asked.attempt in log.closed.get(before, ())
-    if is_over:  # its worker has not heard of that yet
-        return
-    if (new.lineage, new.attempt) != (0, 0) or log.lineage[step] or step in log.closed:
-        yield f"step {step} runs speculatively, lineage {new.lineage} attempt {new.attempt}, although it has failed or fallen before"
-    if not log.is_ready(before):
-        yield f"step {step} runs {new.depth} steps ahead of step {before}, which is not open"
-
-
 def repeats_have_an_end(log: LogModel, new: Execution, tally: Tally) -> Iterator[str]:
     """Lost workers are replaced free of charge only so often, votes have a last sample, and a poisoned run is left alone."""
     policies, spec = log.plan.policies, log.spec(new.step)
     all_of_mine = [one for one in tally.executed(log.run) if one.token == new.token]
-    mine = [one for one in all_of_mine if not one.is_away]
     away = sum(one.is_away and (one.step, one.attempt) == (new.step, new.attempt) for one in all_of_mine)
     again = 0
     for one in all_of_mine:
-        if (one.step, one.attempt, one.sample, one.depth) == (new.step, new.attempt, new.sample, new.depth):
+        if (one.step, one.attempt, one.sample) == (new.step, new.attempt, new.sample):
             again = 0 if one.has_asked else again + (not one.is_away)  # the answer of a person starts the step anew
-    if new.depth:
-        roots = sum(not one.depth and one.sample == 0 and one.step != new.step for one in mine)
-        if again >= roots:
-            yield f"step {new.step} runs speculatively for the {again + 1}th time under one owner, which has asked for {roots} steps"
-    elif again > policies.max_worker_losses:
+    if again > policies.max_worker_losses:
         yield f"step {new.step}: sample {new.sample} of attempt {new.attempt} begins for the {again + 1}th time under one owner"
     if new.sample >= max(1, spec.max_samples) + away:
         yield f"step {new.step}: sample {new.sample} begins of at most {spec.max_samples}"
@@ -424,4 +368,4 @@ def stays_in_budget(log: LogModel, new: Execution, tally: Tally) -> Iterator[str
 
 ExecutionLaw = Callable[[LogModel, Execution, Tally], Iterator[str]]
 
-EXECUTION_LAWS: tuple[ExecutionLaw, ...] = (runs_what_is_open, speculates_near_what_is_open, repeats_have_an_end, stays_in_budget)
+EXECUTION_LAWS: tuple[ExecutionLaw, ...] = (runs_what_is_open, repeats_have_an_end, stays_in_budget)

@@ -101,7 +101,6 @@ class LogModel:
         self.facts: set[tuple[int, bytes, bytes]] = set()  # those whose rejection is no matter of opinion
         self.accusers: set[int] = set()  # steps whose last attempt was rejected or failed
         self.started = 0
-        self.started_at: dict[tuple[int, int], int] = {}  # (step, attempt) -> position of its last start
         self.rollbacks = 0
         self.approvals: set[tuple[int, int, bytes]] = set()
         self.proposals: dict[int, OutputProposed] = {}
@@ -220,7 +219,6 @@ class LogModel:
                 self.tokens.append(self.owner)
             case AttemptStarted():
                 self.started += 1
-                self.started_at[record.step, record.attempt] = self.count
             case CostBooked():
                 self.started -= len(record.unmade)
             case OutputProposed():

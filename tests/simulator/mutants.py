@@ -17,9 +17,9 @@ from agentraft_ray.breaker import ScopedBreakers
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.identity import OwnerToken, digest
-from agentraft_ray.protocol import budget, calls, speculation, transitions
-from agentraft_ray.protocol.attempt import Attempt, Phase, Speculation
+from agentraft_ray.identity import OwnerToken
+from agentraft_ray.protocol import calls, transitions
+from agentraft_ray.protocol.attempt import Attempt, Phase
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
@@ -30,11 +30,10 @@ from agentraft_ray.protocol.messages import (
     Ready,
     StepCalled,
     StepRaised,
-    Verdict,
     VerdictReturned,
     WorkerLost,
 )
-from agentraft_ray.protocol.plan import Plan, StepSpec
+from agentraft_ray.protocol.plan import StepSpec
 from agentraft_ray.protocol.records import (
     AttemptRejected,
     Certificate,
@@ -409,120 +408,6 @@ def takes_opinions_for_facts(rejected_before: Any) -> Any:
     return before
 
 
-# --- speculation -----------------------------------------------------------------------------------------------------------------
-
-
-def speculates_on_any_step(_: Any) -> Any:
-    def follower(self: Plan, index: int) -> int | None:
-        children = self.children(index)
-        return children[0] if len(children) == 1 and len(self.parents(children[0])) == 1 else None
-
-    return follower
-
-
-def runs_further(next_: Any) -> Any:
-    def further(run: Run, attempt: Attempt) -> int | None:
-        policies = run.policies
-        run.policies = msgspec.structs.replace(policies, max_speculate=policies.max_speculate + 2 if policies.max_speculate else 0)
-        found: int | None = next_(run, attempt)
-        run.policies = policies
-        return found
-
-    return further
-
-
-def runs_what_has_failed(next_: Any) -> Any:
-    def with_failed(run: Run, attempt: Attempt) -> int | None:
-        known, run.state.histories = run.state.histories, {}
-        found: int | None = next_(run, attempt)
-        run.state.histories = known
-        return found
-
-    return with_failed
-
-
-def believes_the_worker(keep: Any) -> Any:
-    """Takes every output for one that was made from the output before it."""
-
-    def keep_all(run: Run, speculative: list[Speculation], made: Any, basis: bytes) -> Any:
-        told = []
-        for one, outcome in zip(speculative, made, strict=False):
-            told.append(msgspec.structs.replace(outcome, basis=basis))
-            winner = speculation._winner(run.plan.step(one.step).ahead_by, outcome)
-            basis = digest(winner) if winner is not None else b""
-        return keep(run, speculative, tuple(told), told[0].basis if told else b"")
-
-    return keep_all
-
-
-def reserves_for_the_first(reserve: Any) -> Any:
-    def only_open(run: Run, step: int, *args: Any) -> Any:
-        return reserve(run, step, *args) if step in run.attempts else None
-
-    return only_open
-
-
-_DROPPED: dict[tuple[str, int], list[Speculation]] = {}
-
-
-def remembers_what_was_dropped(drop: Any) -> Any:
-    def drop_but_remember(run: Run, attempt: Attempt, kept: int = 0) -> None:
-        if not kept and attempt.speculation and attempt.speculation[0].verdict is not None:
-            _DROPPED[run.state.run_id, attempt.step] = [
-                Speculation(attempt.speculation[0].step, None, attempt.speculation[0].payload, verdict=attempt.speculation[0].verdict)
-            ]
-        drop(run, attempt, kept)
-
-    return drop_but_remember
-
-
-def commits_what_was_dropped(commit: Any) -> Any:
-    """Speculative work on a rejected output is taken for the work of the next one."""
-
-    def commit_with_dropped(run: Run, attempt: Attempt, *args: Any) -> None:
-        old = _DROPPED.pop((run.state.run_id, attempt.step), None)
-        if old is not None and not attempt.speculation:
-            attempt.speculation = old
-        commit(run, attempt, *args)
-
-    return commit_with_dropped
-
-
-def mixes_verdicts_up(_: Any) -> Any:
-    def note(attempt: Attempt, event: VerdictReturned) -> None:
-        for one, verdict in zip(attempt.speculation, (event.verdict, *event.speculative), strict=False):
-            one.is_cost_pending, one.verdict = False, verdict
-
-    return note
-
-
-def needs_no_verdict(take_up: Any) -> Any:
-    def take_up_unjudged(run: Run, speculative: list[Speculation]) -> None:
-        if speculative[0].verdict is None:
-            speculative[0].verdict = Verdict(VerificationResult.ok(verifier="first"))
-        take_up(run, speculative)
-
-    return take_up_unjudged
-
-
-def settles_for_nothing(drop: Any) -> Any:
-    def drop_free(run: Run, attempt: Attempt, kept: int = 0) -> None:
-        for one in attempt.speculation[kept:]:
-            one.cost = FREE
-        drop(run, attempt, kept)
-
-    return drop_free
-
-
-def settles_what_is_cost_pending(drop: Any) -> Any:
-    def drop_settled(run: Run, attempt: Attempt, kept: int = 0) -> None:
-        for one in attempt.speculation:
-            one.is_cost_pending = False
-        drop(run, attempt, kept)
-
-    return drop_settled
-
-
 # --- the list --------------------------------------------------------------------------------------------------------------------
 
 # --- calls inside of steps -----------------------------------------------------------------------------------------------------
@@ -695,17 +580,6 @@ BUGS: dict[str, Bug] = {
     "state_changed_behind_the_log": planted((RunMachine, "feed", changes_unpersisted)),
     "two_probes": planted((ScopedBreakers, "_acquire_probe", probes_for_all)),
     "permit_given_away": planted((RunMachine, "permits", gives_permits_away)),
-    "speculation_without_permission": planted((Plan, "follower", speculates_on_any_step)),
-    "speculation_too_deep": planted((speculation, "_next", runs_further)),
-    "speculation_of_a_retry": planted((speculation, "_next", runs_what_has_failed)),
-    "speculation_on_another_answer": planted((speculation, "_keep", believes_the_worker)),
-    "speculation_off_the_budget": planted((budget, "reserve", reserves_for_the_first)),
-    "speculation_survives_a_rejection": planted(
-        (Run, "discard_speculation", remembers_what_was_dropped), (transitions, "commit", commits_what_was_dropped)
-    ),
-    "speculation_verdicts_mixed_up": planted((speculation, "note_verdicts", mixes_verdicts_up)),
-    "speculation_without_verdict": planted((transitions, "_promote", needs_no_verdict)),
-    "speculation_settled_for_nothing": planted((Run, "discard_speculation", settles_for_nothing)),
     "calls_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("journals"))),
     "rejected_work_given_back": planted((Journal, "rewind", always(None))),
     "rewind_passes_the_last_effect": planted((Journal, "rewind", rewinds_everything)),
@@ -725,6 +599,5 @@ BUGS: dict[str, Bug] = {
     "answers_wake_nobody": planted((transitions, "answered", always(None))),
     "children_told_after_the_end": planted((Host, "tell_children", always(True))),
     "children_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("children"))),
-    "speculation_settled_too_early": planted((Run, "discard_speculation", settles_what_is_cost_pending)),
 }
 """Name -> a context manager inside which the bug is there."""

@@ -50,18 +50,10 @@ def _draw_plan(rng: Random, name: str) -> PlanSpec:
     for k in range(width):
         parents = _draw_parents(rng, k) if shape == "dag" else ((k - 1,) if k else ())
         steps.append(_draw_step(rng, f"s{k}", parents))
-    steps = _allow_speculation(rng, steps)
     if shape == "dag" and rng.random() < 0.3:
         steps = _in_another_order(rng, steps)
     repeats = rng.randint(2, 4) if shape == "repeat" and width < 4 else 1
     return PlanSpec(name, tuple(steps), repeats, _draw_policies(rng))
-
-
-def _allow_speculation(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
-    """In most plans, let nearly all steps speculate."""
-    if rng.random() < 0.3:
-        return steps
-    return [msgspec.structs.replace(step, ahead=rng.random() < 0.9) for step in steps]
 
 
 def _draw_parents(rng: Random, k: int) -> tuple[int, ...]:
@@ -120,7 +112,6 @@ def _draw_policies(rng: Random) -> Policies:
         max_verifier_faults=rng.choice((1, 2, 3)),
         verifier_timeout_s=rng.choice((6.0, 15.0)),
         max_inline_bytes=rng.choice((20, 65_536)),
-        max_speculate=rng.choice((0, 1, 3, 5)),
         on_undecided="ask" if rng.random() < 0.9 else "fail",
     )
 

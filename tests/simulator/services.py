@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
-
-import msgspec
 
 from agentraft_ray.breaker import BreakerState, Denied, Permit
 from agentraft_ray.errors import ErrorType
@@ -22,12 +19,9 @@ from agentraft_ray.protocol.messages import (
     ReleasePermit,
     RunStep,
     ShutScope,
-    SpeculationReturned,
     StepAsked,
     StepRaised,
     StepReturned,
-    StepSamples,
-    Verdict,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -35,7 +29,6 @@ from agentraft_ray.protocol.messages import (
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
     APPROVAL_NOT_NEEDED,
-    FREE,
     Cost,
     FailureCause,
     FaultKind,
@@ -83,10 +76,7 @@ class Services:
         digest_ = digest_of(world.checkers.logs[run].task, *map(digest, inputs))
         self._running[run, call] = []
         world.seen["RunStep"] += 1
-        world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample, command.speculate)
-        if command.speculate is not None:
-            SpeculativeWorker(world, host, owned, command, digest_).begin()
-            return
+        world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample)
         new = self.execute(host, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, host.now)
         if world.chance("worker_lost"):
             if world.rng.random() < 0.5:  # it did its work all the same
@@ -106,12 +96,10 @@ class Services:
         what: tuple[int, int, int, int],
         inputs: bytes,
         asked_at: float,
-        depth: int = 0,
-        unasked: bool = False,
     ) -> Execution:
-        """A worker begins with `what`: step, lineage, attempt and sample, `depth` steps after the one that it was asked for."""
+        """A worker begins with `what`: step, lineage, attempt and sample."""
         world, call = self.world, command.call
-        new = Execution(run, *what, call.token, inputs, asked_at, depth, world.checkers.logs[run].count, unasked)
+        new = Execution(run, *what, call.token, inputs, asked_at)
         world.checkers.executing(new, host.was_frozen)
         world.tally.executed(run).append(new)
         new.tokens = STEP_TOKENS_MAX - world.rng.choice((0, 0, 0, 1, STEP_TOKENS_MAX))
@@ -194,14 +182,12 @@ class Services:
             world.after(world.rng.uniform(5.0, 60.0) if late else world.delay(), self._deliver, host, run, event)
 
     def _deliver(self, host: Host, run: str, event: AnyEvent) -> None:
-        if isinstance(event, StepReturned | SpeculationReturned | StepRaised | StepAsked):
-            for found in self._running.get((run, event.call), ()):
-                found.is_told = True
+        if isinstance(event, StepReturned | StepRaised | StepAsked):
             self._closed(run, event.call)
         if isinstance(event, VerdictReturned):
             questions = self._asked.pop((run, event.call), ())  # none: it was called off, or answered before
-            for question, verdict in zip(questions, (event.verdict, *event.speculative), strict=False):
-                failure = verdict.result.failure if verdict.result is not None else None
+            for question in questions:
+                failure = event.result.failure if event.result is not None else None
                 if failure is not None and failure.retry_after_s is not None:
                     self._rests[question] = host.now + failure.retry_after_s, event.call
         host.now_or_later(None, partial(host.receive, run, event))
@@ -234,17 +220,10 @@ class Services:
         """A verifier judges what it was given, and signs each verdict with an id that a certificate must carry."""
         world, run = self.world, owned.run
         self._asked[run, command.call] = []
-        asked = [(self._judgement(host, command, run, command.step, command.attempt, inputs, data, previous), data)]
-        step: int | None = command.step
-        for payload in command.speculative:
-            step = owned.machine.plan.follower(step) if step is not None else None
-            if step is None or world.chance("ends_early"):
-                break
-            output = payload.data or b""
-            asked.append((self._judgement(host, command, run, step, 0, [asked[-1][1]], output, ""), output))
-        world.note("verify", run, command.call, command.step, command.attempt, command.position, previous, len(asked))
+        judgement = self._judgement(host, command, run, command.step, command.attempt, inputs, data, previous)
+        world.note("verify", run, command.call, command.step, command.attempt, command.position, previous)
         if not world.chance("verdict_lost"):
-            world.after(world.rng.uniform(0.05, 2.0), self._judge, host, owned.run, command, asked)
+            world.after(world.rng.uniform(0.05, 2.0), self._judge, host, owned.run, command, judgement, data)
 
     def verify_now(self, host: Host, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult:
         """A first verdict that takes no time, and cannot be lost."""
@@ -279,9 +258,8 @@ class Services:
             VERDICT_TOKENS,
         )
 
-    def _judge(self, host: Host, run: str, command: Verify, asked: Sequence[tuple[Judgement, bytes]]) -> None:
-        results = [self._signed(judgement, data, run) for judgement, data in asked]
-        self.post(host, run, VerdictReturned(command.call, results[0], speculative=tuple(map(Verdict, results[1:]))))
+    def _judge(self, host: Host, run: str, command: Verify, judgement: Judgement, data: bytes) -> None:
+        self.post(host, run, VerdictReturned(command.call, self._signed(judgement, data, run)))
 
     def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
         """A verdict, written down."""
@@ -386,107 +364,3 @@ class Services:
         assert isinstance(event.permit, Permit)
         self.world.tally.permits.pop(event.permit.number, None)
         self.world.breakers.settle(event.permit, "released", self.world.now)
-
-
-class SpeculativeWorker:
-    """One call of a worker that may speculate: a step, and then those that follow it, each on what the one before it returned.
-
-    It holds the vote of a step that votes, may do less than it was asked for, and may continue with an answer that does not win.
-    """
-
-    def __init__(self, world: World, host: Host, owned: OwnedRun, command: RunStep, inputs: bytes) -> None:
-        self.world = world
-        self.host = host
-        self.run = owned.run
-        self.plan = owned.machine.plan
-        self.command = command
-        self.step = command.step
-        self.depth = 0
-        self.inputs = inputs
-        self.asked_at = host.now
-        self.basis = b""
-        self.made: list[StepSamples] = []
-        self.began: list[Execution] = []  # of the present step
-        self.spent = FREE
-
-    def begin(self) -> None:
-        """Begin with the present step: all the samples at once without which it has no majority."""
-        world, spec = self.world, self.plan.step(self.step)
-        self.began = []
-        self._draw(spec.ahead_by or 1)
-        if world.chance("worker_lost"):
-            for new in self.began if world.rng.random() < 0.5 else ():  # they did their work all the same
-                world.services.work(new)
-            world.services.lose(self.host, self.run, self.command.call)
-        elif not (self.command.timeout_s is not None and world.chance("never_returns")):
-            world.after(world.rng.uniform(0.05, 1.5), self._end_step)
-
-    def _draw(self, count: int) -> None:
-        command, services = self.command, self.world.services
-        lineage, attempt = (0, 0) if self.depth else (command.lineage, command.attempt)
-        unasked = bool(self.depth or self.began)
-        for _ in range(count):
-            what = (self.step, lineage, attempt, len(self.began))
-            self.began.append(services.execute(self.host, command, self.run, what, self.inputs, self.asked_at, self.depth, unasked))
-
-    def _end_step(self) -> None:
-        world, spec, call = self.world, self.plan.step(self.step), self.command.call
-        if not world.services.is_wanted(self.run, call):
-            return
-        outage = world.services.away(self.run, self.step)
-        if outage is not None and self.made:
-            self._give_up(Cost(sum(new.tokens for new in self.began), 0.0, 0.0))
-            return
-        if outage is not None:
-            harmless = msgspec.structs.replace(outage, is_harmless=True)  # speculative work is pure
-            world.services.post(self.host, self.run, world.services.found_away(call, self.began, harmless))
-            return
-        answers: Counter[bytes] = Counter()
-        more = spec.ahead_by
-        judged = 0
-        while True:
-            for new in self.began[judged:]:
-                if not world.chance("step_raises"):
-                    answers[world.services.work(new)] += 1
-            judged = len(self.began)
-            lead = _lead(answers)
-            wanted = min(more - lead, spec.max_samples - judged) if self.plan.policies.budget is None else 0
-            if lead >= more or wanted <= 0:
-                break
-            self._draw(wanted)
-        cost = Cost(sum(new.tokens for new in self.began), 0.0, 0.0)
-        if not answers and not (spec.ahead_by and not self.depth):
-            self._give_up(cost)
-            return
-        self.made.append(StepSamples(tuple(answers.items()), judged, self.basis, cost))
-        self._go_on(answers)
-
-    def _give_up(self, cost: Cost) -> None:
-        if self.made:
-            self.spent = cost
-            self._reply()
-        else:
-            self.world.services.post(self.host, self.run, self.world.services.raised(self.command.call, cost))
-
-    def _go_on(self, answers: Counter[bytes]) -> None:
-        world, spec = self.world, self.plan.step(self.step)
-        following = self.plan.follower(self.step)
-        decided = _lead(answers) >= max(1, spec.ahead_by)
-        astray = len(answers) > 1 and world.chance("goes_astray")
-        if following is None or self.depth == self.command.speculate or not (decided or astray) or world.chance("ends_early"):
-            self._reply()
-            return
-        ranked = [answer for answer, _ in answers.most_common()]
-        output = ranked[-1] if astray else ranked[0]
-        world.seen["speculated"] += 1
-        self.step, self.depth, self.basis = following, self.depth + 1, digest(output)
-        self.inputs = digest_of(world.checkers.logs[self.run].task, self.basis)
-        self.begin()
-
-    def _reply(self) -> None:
-        self.world.services.post(self.host, self.run, SpeculationReturned(self.command.call, tuple(self.made), self.spent))
-
-
-def _lead(answers: Counter[bytes]) -> int:
-    counts = [count for _, count in answers.most_common(2)]
-    return counts[0] - counts[1] if len(counts) > 1 else sum(counts)

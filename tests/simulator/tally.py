@@ -28,9 +28,7 @@ class Violation(AssertionError):
 class Execution:
     """One call of a step function that a worker really began. `output` is the digest of what it returned, None so far.
 
-    `depth` = how many steps lay between it and the one that its worker was asked to run, which stands open in the log; `began_at` =
-    records in the log then. `is_unasked` = its worker went on to it by itself, some time after it was asked. `is_told` = its owner
-    has heard what it cost. `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait for people.
+    `is_away` = what it needs was away, so that it did nothing. `has_asked` = it was stopped to wait for people.
     """
 
     run: str
@@ -41,10 +39,6 @@ class Execution:
     token: OwnerToken
     inputs: bytes
     asked_at: float
-    depth: int = 0
-    began_at: int = 0
-    is_unasked: bool = False
-    is_told: bool = False
     tokens: int = 0
     output: bytes | None = None
     running: bool = True

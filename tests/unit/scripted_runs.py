@@ -17,14 +17,11 @@ from agentraft_ray.protocol.messages import (
     PermitDenied,
     PermitGranted,
     RunStep,
-    SpeculationReturned,
     StepAsked,
     StepCalled,
     StepRaised,
     StepReturned,
-    StepSamples,
     Tick,
-    Verdict,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -85,24 +82,6 @@ class ScriptedRun:
 
     def returns(self, output: str, tokens: int = 0) -> ScriptedRun:
         return self.feed(StepReturned(self._next(RunStep).call, output.encode(), Cost(tokens)))
-
-    def speculates(self, *outputs: str, tokens: int = 0, spent: int = 0) -> ScriptedRun:
-        """The worker continues from each output to the next step."""
-        made, basis = [], b""
-        for output in map(str.encode, outputs):
-            made.append(StepSamples(((output, 1),), 1, basis, Cost(tokens)))
-            basis = digest(output)
-        return self.feed(SpeculationReturned(self._next(RunStep).call, tuple(made), Cost(spent)))
-
-    def judges(self, *passes: bool) -> ScriptedRun:
-        """A verdict about each speculative output."""
-        verdicts = [
-            VerificationResult.ok(verifier="v1", confidence=0.9)
-            if passed
-            else VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v1", confidence=0.8)
-            for passed in passes
-        ]
-        return self.feed(VerdictReturned(self._next(Verify).call, verdicts[0], speculative=tuple(map(Verdict, verdicts[1:]))))
 
     def raises(self, message: str, cause: str = "") -> ScriptedRun:
         return self.feed(StepRaised(self._next(RunStep).call, FailureCause.RAISED, message, causes=(_path(cause),) if cause else ()))
@@ -242,15 +221,6 @@ def books_what_comes_late() -> ScriptedRun:
     return run.commits("one").commits("two")
 
 
-def speculates() -> ScriptedRun:
-    budget = BudgetSpec(attempts=20, tokens=200, reserve=(10, 0.0, 0.0))
-    policies = Policies(verifier="v1", max_speculate=2, budget=budget)
-    run = ScriptedRun(policies, **{name: StepSpec(name, (k - 1,) if k else (), ahead=k > 0) for k, name in enumerate("abcde")})
-    run.speculates("one", "two", "three?", tokens=7).judges(True, True, False)  # commits two steps and throws the third away
-    run.speculates("three", "four", tokens=7, spent=3).judges(True, True)  # the worker broke at the last one
-    return run.loses_worker().returns("five", tokens=7).passes()
-
-
 def is_cancelled() -> ScriptedRun:
     return ScriptedRun(first=None, second=None).commits("one").says("cancel")
 
@@ -308,7 +278,6 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         waits_for_a_verifier,
         votes,
         books_what_comes_late,
-        speculates,
         is_cancelled,
         drains,
         insists,

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import threading
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -444,29 +443,6 @@ async def test_a_fork_is_not_taken_as_poisoned_for_the_crashes_of_its_origin() -
     assert (await coordinator.resume("r")).success
     fork = await coordinator.fork("r", "b")
     result = await coordinator.resume(fork)
-    assert result.success, result.error
-
-
-async def test_a_fork_is_not_charged_for_speculative_work_behind_its_step() -> None:
-    steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
-    budget = Budget(attempts=30)
-    store = InMemoryCheckpointStore()
-    coordinator = wrap(Pipeline(steps), store=store, limits=QUICK, max_speculate=19, budget=budget)
-    assert (await coordinator.run(Task("t", id="r"))).success
-    result = await coordinator.resume(await coordinator.fork("r", "s2"))
-    assert result.success, result.error
-    impure = wrap(
-        Pipeline([*steps[:10], *(replace(step, pure=False) for step in steps[10:])]), store=store, max_speculate=19, budget=budget
-    )
-    assert (await impure.resume(await impure.fork("r", "s2"))).success
-
-
-async def test_a_fork_may_have_less_room_to_speculate_than_its_origin() -> None:
-    steps = [Step(f"s{n}", lambda ctx: ctx.step_name, pure=True) for n in range(20)]
-    budget, store = Budget(attempts=30), InMemoryCheckpointStore()
-    assert (await wrap(Pipeline(steps), store=store, limits=QUICK, max_speculate=19, budget=budget).run(Task("t", id="r"))).success
-    careful = wrap(Pipeline(steps), store=store, limits=QUICK, budget=budget)
-    result = await careful.resume(await careful.fork("r", "s2"))
     assert result.success, result.error
 
 

@@ -514,16 +514,15 @@ async def test_an_effect_that_failed_is_not_repeated_and_one_whose_service_was_a
     assert tried == ["broken"]
 
 
-async def test_steps_that_vote_or_are_pure_make_calls_and_no_effects() -> None:
+async def test_voting_step_can_call_but_has_no_effects() -> None:
     desk = Desk()
 
     async def agent(ctx: StepContext) -> str:
         await ctx.call(desk.fetch, "x", name="fetch")
         return str(await ctx.once("pay", desk.pay, 5))
 
-    for step in (Step("agent", agent, samples=AheadBy(1)), Step("agent", agent, pure=True)):
-        result = await Desk().run(step, max_retries=0)
-        assert "so it cannot perform the effect 'pay'" in (result.error or ""), result
+    result = await Desk().run(Step("agent", agent, samples=AheadBy(1)), max_retries=0)
+    assert "so it cannot perform the effect 'pay'" in (result.error or ""), result
     assert 5 not in desk.used
 
 
@@ -684,17 +683,6 @@ async def test_a_pipeline_that_runs_itself_comes_to_an_end() -> None:
     assert (await coordinator.run(Task("t"))).status == "failed"
     assert len(desk.store.table.runs) == 6
     await coordinator.close()
-
-
-async def test_steps_that_speculate_can_call() -> None:
-    desk = Desk()
-
-    async def work(ctx: StepContext) -> str:
-        return f"{ctx.step_name}: {await ctx.call(desk.pay, len(ctx.outputs), name='pay')}"
-
-    steps = [Step(name, work, pure=True) for name in "abcd"]
-    result = await desk.coordinator(*steps, max_speculate=3).run(Task("t"))
-    assert [step.output for step in result.steps] == ["a: paid 0", "b: paid 1", "c: paid 2", "d: paid 3"], result.error
 
 
 async def test_calls_within_calls_of_a_plain_step_need_no_room_of_their_own() -> None:

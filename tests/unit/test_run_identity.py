@@ -40,11 +40,10 @@ WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
     "the breaker": {"on_breaker_open": "park", "failure_threshold": 9, "cooldown_seconds": 1.0},
     "a budget": {"budget": Budget(attempts=9)},
     "rollbacks": {"rollback_on_failure": False, "max_rollback_depth": 0, "rollback_on_exhaustion": True},
-    "speculation": {"max_speculate": 4},
     "what is kept": {"keep_rejected": True},
     "no people": {"on_undecided": "fail"},
     "limits": {"limits": Limits(verifier_timeout_s=9.0, max_worker_losses=1, max_inline_bytes=10)},
-    "the steps' own": {"pipeline": steps(max_retries=5, max_errors=1, timeout_s=60.0, pure=True)},
+    "the steps' own": {"pipeline": steps(max_retries=5, max_errors=1, timeout_s=60.0)},
 }
 
 

@@ -56,10 +56,10 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
     assert ran[0] < provider.is_back_at
 
 
-async def test_steps_that_vote_and_speculate_keep_their_budget_of_attempts() -> None:
+async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
     provider = Provider(away_s=1.0)
-    steps = [Step(name, provider, pure=True, samples=AheadBy(2)) for name in ("one", "two", "three")]
-    async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", max_speculate=2, budget=Budget(attempts=6)) as coordinator:
+    steps = [Step(name, provider, samples=AheadBy(2)) for name in ("one", "two", "three")]
+    async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", budget=Budget(attempts=6)) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error
     assert provider.paid.total() == 6

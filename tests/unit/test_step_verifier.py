@@ -110,12 +110,6 @@ async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() 
     assert model.asked == 2
 
 
-async def test_steps_that_speculate_are_judged_by_their_own_verifier_too() -> None:
-    steps = [Step(name, Writer(), pure=True, verifier=wants("thanks") if name == "b" else None) for name in "abc"]
-    result = await run(*steps, max_speculate=2)
-    assert [(step.name, step.attempts) for step in result.steps] == [("a", 1), ("b", 2), ("c", 1)]
-
-
 async def test_what_the_own_verifier_has_rejected_the_other_one_cannot_pass() -> None:
     result = await run(Step("letter", lambda ctx: "the same", verifier=wants("thanks")))
     assert (result.status, result.steps[0].attempts) == ("waiting", 2)

@@ -125,7 +125,7 @@ class StepCall:
             await self.bridge.on_host(self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments)))
         while True:
             outcome = await self.attempt(spec.fn)
-            if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage or self.execution.recorder is None:
+            if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage:
                 break
             await self.wait_out(outcome, backoff)
         verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""

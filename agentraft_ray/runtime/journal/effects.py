@@ -317,7 +317,6 @@ class ChildCall(_RunOnce):
     async def _run_child(self, reply: CallAcknowledged, *, retries: bool) -> RunResult:
         """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
         execution, run_id = self.execution, self.spec.name
-        assert execution.recorder is not None
         token = agent_step.set(None)
         try:
             result = await execution.recorder.run(self._pipeline, self._task, run_id, reply.budget, retries=retries)

@@ -101,7 +101,7 @@ class Execution:
     Args:
         host: The event loop and threads that run the step.
         owner: The running step.
-        recorder: The connection to the run's owner, or None for a speculative step, which records nothing.
+        recorder: The connection to the run's owner.
         replay: The history to start from.
         limits: The pipeline's limits.
         outage_timeout_s: How long the run waits for an unavailable service in total.
@@ -112,7 +112,7 @@ class Execution:
     """
 
     def __init__(
-        self, host: HostLoop, owner: HostedAttempt, recorder: Recorder | None, replay: Replay, limits: Limits, outage_timeout_s: float
+        self, host: HostLoop, owner: HostedAttempt, recorder: Recorder, replay: Replay, limits: Limits, outage_timeout_s: float
     ) -> None:
         self.host = host
         self.recorder = recorder
@@ -242,7 +242,6 @@ class Execution:
 
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
-        assert self.recorder is not None
         record = await self.recorder.recorded(position)
         if record is None:
             await self.stop()
@@ -325,8 +324,7 @@ class Execution:
     def _enqueue(self, event: InnerCall) -> _Write:
         write = _Write(replace(event, is_delivered=False) if self.is_closed else event, self.host.loop.create_future())
         is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
-        if self.recorder is None or (self.is_closed and not is_late_result):
-            write.reply = None if self.is_closed else CallAcknowledged(0)
+        if self.is_closed and not is_late_result:
             write.done.set_result(None)
             return write
         self._queue.append(write)

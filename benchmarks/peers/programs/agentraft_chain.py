@@ -11,10 +11,7 @@ from benchmarks.throughput.load import our_load
 
 def _main(asked: Asked) -> None:
     with tempfile.TemporaryDirectory(prefix="ours-") as work, our_load(Path(work)) as load:
-        samples = [
-            load.repetition(asked.runs_at_a_time, asked.steps, seconds=asked.seconds, ahead=asked.store == "ahead")
-            for _ in range(asked.repetitions)
-        ]
+        samples = [load.repetition(asked.runs_at_a_time, asked.steps, seconds=asked.seconds) for _ in range(asked.repetitions)]
         answer([sample.steps_per_s for sample in samples], {name: str(value) for name, value in load.settings.items()})
 
 
