@@ -21,11 +21,14 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     """Return the part of the run's state that the next execution of a step needs."""
     state = run.state
     journal = state.journals.get(attempt.step)
-    paths = {} if journal is None else {use.id: path for path, use in journal.effects.items()}
+    paths: dict[bytes, list[bytes]] = {}
+    for path, use in () if journal is None else journal.effects.items():
+        paths.setdefault(use.id, []).append(path)
     effects = tuple(
-        KnownEffect(name, effect.position, paths.get(name, b""), effect.is_over, effect.has_failed)
+        KnownEffect(name, effect.position, path, effect.is_over, effect.has_failed)
         for name, effect in state.effects.items()
         if not effect.is_child and (effect.step == attempt.step or name in paths)
+        for path in paths.get(name, (b"",))
     )
     entries = () if journal is None else journal.to_replay()
     return Replay(entries, effects, state.history(attempt.step).feedback, bool(attempt.away_since))

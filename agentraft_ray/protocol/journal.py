@@ -90,10 +90,16 @@ class Journal:
         self.answers.clear()
 
     def to_replay(self) -> tuple[ReplayEntry, ...]:
-        """Return the outcomes that the step will request, in log order. Calls inside a finished call are not requested."""
-        outcomes = self.outcomes
+        """Return the outcomes that the step may request, in log order."""
         return tuple(
             ReplayEntry(path, outcome.position, outcome.position < self.retried_at, outcome.is_cancelled)
-            for path, outcome in outcomes.items()
-            if not any(outer in outcomes for outer in enclosing_paths(path))
+            for path, outcome in self.outcomes.items()
+            if not self._is_hidden(path)
+        )
+
+    def _is_hidden(self, path: bytes) -> bool:
+        """Return True if an enclosing call has an outcome. A cancelled call may run again, and then needs its completed calls."""
+        outcomes = self.outcomes
+        return any(
+            outer in outcomes and (outcomes[path].is_cancelled or not outcomes[outer].is_cancelled) for outer in enclosing_paths(path)
         )

@@ -237,7 +237,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         entries: The outcomes to replay, in log order.
-        effects: The effects that the step has requested in this run.
+        effects: The effects that the step has requested in this run, once for each path that requested them.
         feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do not change it.
         is_probing: Whether this execution checks if an outage is over.
     """

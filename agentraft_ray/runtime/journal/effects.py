@@ -76,9 +76,10 @@ class EffectHistory:
         self.earlier = [effect for effect in known if not effect.path]
         self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
         self.started: dict[bytes, Scope] = {}
-        self._unrequested = {effect.id: effect for effect in known if effect.path and not effect.has_failed}
+        journaled = [effect for effect in known if effect.path and not effect.has_failed]
+        self._unrequested = {effect.id: effect for effect in journaled}
         self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        for effect in self._unrequested.values():
+        for effect in journaled:
             for path in (*enclosing_paths(effect.path), effect.path):
                 self._within[path].append(effect.id)
         self._journaled = set(self._unrequested)

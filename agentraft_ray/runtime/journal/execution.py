@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import Outage
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.protocol.journal import WHOLE_STEP
+from agentraft_ray.protocol.journal import WHOLE_STEP, enclosing_paths
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
@@ -123,7 +123,10 @@ class Execution:
         self.pause: Pause | None = None
         self._owner = owner
         self._entries = {entry.path: entry for entry in replay.entries}
-        self._order = DeliveryOrder(replay.entries, self.idle_limit_s, self._warn_skipped)
+        # The calls inside a cancelled call are requested only if it runs again, so nothing waits for them.
+        expected = [entry for entry in replay.entries if self._entries.keys().isdisjoint(enclosing_paths(entry.path))]
+        self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
+        self._around_effects = {outer for effect in replay.effects for outer in enclosing_paths(effect.path)}
         self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
         self._open: dict[Scope, int] = {}  # calls in progress, with the number of tasks that work on each
@@ -267,7 +270,8 @@ class Execution:
 
     def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
         """Return `event` as the outcome that step code receives for the call `scope`."""
-        is_pinned = scope.is_pinned or any(outer.is_pinned for outer in scope.lineage() if outer.is_turn)
+        turns = (outer for outer in scope.lineage() if outer.is_turn)
+        is_pinned = scope.is_pinned or any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
         return replace(event, path=scope.path, is_delivered=True, is_pinned=is_pinned)
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:

@@ -159,6 +159,16 @@ async def test_skipped_effect_waits_for_a_human(replacement: str, answer: str) -
     assert ("Carlton" in service.calls) is (answer == "continue" and replacement == "effect")
 
 
+async def test_effect_requested_twice_is_not_skipped_by_a_retry_that_requests_it_once() -> None:
+    service = Service()
+
+    async def step(ctx: StepContext) -> str:
+        receipt = await ctx.once("book", service, "Astoria")
+        return receipt if ctx.hint else f"draft {await ctx.once('book', service, 'Astoria')}"
+
+    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))).output == "Astoria 1"
+
+
 async def test_equal_effect_waits_for_a_question_inside_the_first() -> None:
     async def step(ctx: StepContext) -> list[str]:
         async def pay(idempotency_key: str) -> str:

@@ -253,3 +253,29 @@ async def test_no_call_starts_after_the_budget_is_spent(calls: int, status: str)
 
     result = await run_with_answers(coordinator_for(step, budget=Budget(tokens=350)))
     assert (result.status, result.cost.tokens) == (status, 1_000)
+
+
+async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> None:
+    service = Service()
+
+    async def step(ctx: StepContext) -> str:
+        has_fetched = asyncio.Event()
+
+        async def outer() -> str:
+            page = await ctx.call(service, "page")
+            has_fetched.set()
+            if not ctx.attempt:
+                await asyncio.Event().wait()
+            return page
+
+        task = asyncio.ensure_future(ctx.call(outer, name="outer"))
+        if ctx.attempt:
+            return await task
+        await has_fetched.wait()
+        task.cancel()
+        await asyncio.wait([task])
+        await ctx.call(service, "other")
+        raise ValueError("the step broke")
+
+    assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))).output == "page 1"
+    assert service.calls == ["page", "other"]

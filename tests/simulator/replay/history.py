@@ -212,13 +212,17 @@ class History:
         def is_mentioned(entry: _Entry) -> bool:
             return entry.has_failed and not tokens.isdisjoint(TOKEN.findall(entry.outcome))
 
-        def is_cause(entry: _Entry) -> bool:
+        def lineage(entry: _Entry) -> list[_Entry]:
             key = entry.request.key
-            lineage = [self._entries[key[:end]] for end in range(1, len(key) + 1) if key[:end] in self._entries]
-            return all(is_mentioned(one) and not one.request.is_caught for one in lineage)
+            return [self._entries[key[:end]] for end in range(1, len(key) + 1) if key[:end] in self._entries]
+
+        def is_cause(entry: _Entry) -> bool:
+            return all(is_mentioned(one) and not one.request.is_caught for one in lineage(entry))
 
         def is_innocent(entry: _Entry) -> bool:
-            was_handled = self.trace.received.get(entry.request.key, last_request) < last_request
+            own = set(TOKEN.findall(entry.outcome))
+            raised_through = [one for one in lineage(entry) if own <= set(TOKEN.findall(one.outcome))]
+            was_handled = all(self.trace.received.get(one.request.key, last_request) < last_request for one in raised_through)
             return not entry.has_failed or (was_handled and bool(tokens) and bool(TOKEN.search(entry.outcome)) and not is_mentioned(entry))
 
         if previous == record.message:

@@ -31,6 +31,13 @@ CAUGHT_BY = {
     "inner_cause_is_replayed": 866,
 }
 
+REGRESSIONS = {
+    2746: "a cancelled model call that runs in a retry receives the hint",
+    3259: "a denial in the turn of a replayed effect survives a rejection",
+    3489: "an effect that was requested at two paths is not reported as skipped",
+    3897: "a cancelled call that runs again replays its completed calls",
+}
+
 
 @pytest.fixture(scope="module")
 def smoke() -> list[Outcome]:
@@ -42,8 +49,9 @@ def test_rules_hold_on_the_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
-def test_cancelled_model_call_that_runs_in_a_retry_receives_the_hint() -> None:
-    (outcome,) = simulate_many([2746], kind="replay")
+@pytest.mark.parametrize("seed", REGRESSIONS, ids=REGRESSIONS.values())
+def test_seed_that_found_a_bug(seed: int) -> None:
+    outcome = simulate(seed, kind="replay")
     assert not outcome.law, outcome.what
 
 
