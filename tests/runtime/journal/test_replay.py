@@ -262,7 +262,7 @@ async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> N
         has_fetched = asyncio.Event()
 
         async def outer() -> str:
-            page = await ctx.call(service, "page")
+            page = await ctx.call(service, "page", name="fetch")
             has_fetched.set()
             if not ctx.attempt:
                 await asyncio.Event().wait()
@@ -274,7 +274,7 @@ async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> N
         await has_fetched.wait()
         task.cancel()
         await asyncio.wait([task])
-        await ctx.call(service, "other")
+        await ctx.call(service, "other", name="fetch")
         raise ValueError("the step broke")
 
     assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))).output == "page 1"
