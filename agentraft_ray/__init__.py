@@ -8,14 +8,12 @@
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray.checkpoint.base import Checkpoint, RunStore
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.exports import exports
 
 if TYPE_CHECKING:
     from agentraft_ray.api import wrap
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
-    from agentraft_ray.checkpoint.base import CheckpointStore
+    from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
     from agentraft_ray.config import AgentRaftConfig
@@ -41,7 +39,7 @@ else:
         {
             "api": "wrap",
             "breaker": "BreakerState CircuitBreaker",
-            "checkpoint.base": "CheckpointStore",
+            "checkpoint.base": "Checkpoint CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
             "config": "AgentRaftConfig",
             "errors": (
@@ -60,15 +58,6 @@ else:
 
 __version__ = "0.1.0"
 
-
-async def _log_view(store: RunStore, run_id: str) -> list[Checkpoint]:
-    """Stores import no protocol, which reads logs: here the two come together."""
-    from agentraft_ray.runtime.run_log import checkpoints_of_log  # noqa: PLC0415 - only who looks at checkpoints needs it
-
-    return await checkpoints_of_log(store, run_id)
-
-
-LoggedCheckpointStore.log_view = staticmethod(_log_view)
 
 __all__ = [
     "CORRECTION_HINTS",

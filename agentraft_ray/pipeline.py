@@ -78,6 +78,37 @@ class _Keyed(Protocol[*Ts, T_co]):
     def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
 
 
+class Journal(Protocol):
+    """The operations that a step's context delegates to the runtime. `StepContext` documents them and declares their result types."""
+
+    def call(
+        self,
+        fn: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        *,
+        verify: object,
+        timeout_s: float | None,
+        name: str | None,
+        key: str | None,
+        on_outage: str,
+    ) -> Any: ...
+
+    def once(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool) -> Any: ...
+
+    def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any: ...
+
+    def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any: ...
+
+
+class AttemptHost(Protocol):
+    """The runtime's side of one attempt at a step."""
+
+    @property
+    def journal(self) -> Journal:
+        """The journal of the attempt."""
+
+
 @dataclass
 class _BaseContext:
     """The members that `StepContext` and `SyncStepContext` declare alike."""
@@ -92,7 +123,7 @@ class _BaseContext:
     sample: int = 0
     cost: Cost = FREE
     keys_of: str = field(default="", repr=False)
-    host: Any = field(default=None, repr=False, compare=False)
+    host: AttemptHost | None = field(default=None, repr=False, compare=False)
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)  # the table of `wrap(prices=)`
 
     @property
@@ -661,6 +692,14 @@ def _takes_context(fn: Any) -> bool:
     return True
 
 
+class OutputCodec(Protocol):
+    """Converts the output of one step to and from its stored form."""
+
+    def encode(self, value: Any, /) -> bytes: ...
+
+    def decode(self, data: bytes, /) -> Any: ...
+
+
 class Pipeline:
     """Steps in the order of their edges: a chain, or a DAG where steps say `after=`. The output of a run is that of the step listed last.
 
@@ -676,7 +715,7 @@ class Pipeline:
         self.name = name
         self.on_undecided = on_undecided
         self.repeats = 1
-        self.output_types: Any = None  # see `runtime.outputs`, which keeps here what it has found out in this process
+        self.output_types: Sequence[OutputCodec] | None = None  # cached by `runtime.outputs.output_types`, and never pickled
         self._block = tuple(item if isinstance(item, Step) else Step(_name_of(item), item) for item in steps)
         if not self._block:
             raise InvalidPipeline(f"pipeline {name!r} has no steps")

@@ -11,6 +11,7 @@ from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.runtime.journal.scopes import agent_step
+from agentraft_ray.runtime.journal.step_journal import journal_of
 from agentraft_ray.verifier.prices import load_catalogue
 
 __all__ = [
@@ -92,7 +93,7 @@ async def awaited(result: Any) -> Any:
 
 def correction(ctx: StepContext) -> str | None:
     """Return the message about the step's latest rejection, or None. Errors and timeouts do not change it."""
-    feedback = None if ctx.host is None else ctx.host.journal.feedback
+    feedback = None if ctx.host is None else journal_of(ctx).feedback
     return None if feedback is None else describe_rejection(feedback[1])
 
 

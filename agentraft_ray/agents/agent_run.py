@@ -25,7 +25,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.checkpoint.codec import decode_output
-from agentraft_ray.errors import AgentRaftError, CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
+from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import CallRecorded
@@ -34,7 +34,7 @@ from agentraft_ray.runtime.journal.effects import EffectSpec
 from agentraft_ray.runtime.journal.failures import explicit_causes
 from agentraft_ray.runtime.journal.questions import checked_question
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
-from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments
+from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
 
 __all__ = ["LOST_RESULT", "AgentRun", "Turn", "as_json", "check_tool_names", "describe_effects", "enclosing_run", "label", "unwrap_failure"]
 
@@ -110,10 +110,8 @@ class AgentRun:
         effects: Collection[str] = (),
         repeatable: Collection[str] = (),
     ) -> None:
-        if ctx.host is None:
-            raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
         self.ctx = ctx
-        self.journal: StepJournal = ctx.host.journal
+        self.journal: StepJournal = journal_of(ctx)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
         self._tool_lock = ToolLock()

@@ -28,8 +28,9 @@ from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.runtime.journal.step_journal import journal_of
 
 __all__ = ["Conversation", "StrandsSettings", "Team"]
 
@@ -126,13 +127,11 @@ class Team:
     values: AgentState
 
     def __init__(self, ctx: StepContext, settings: StrandsSettings) -> None:
-        if ctx.host is None:
-            raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
         self.ctx = ctx
         self.settings = settings
         self.main: Conversation | None = None
         self.permanent: list[Agent] = []
-        self._journal = ctx.host.journal
+        self._journal = journal_of(ctx)
         self._execution = self._journal.execution
         self._sub_agent_locks = SubAgentLocks()
         self._running_tools: set[_ToolCall] = set()

@@ -1,27 +1,22 @@
 """Common parts of our run stores: checkpoints and documents, which are encrypted if the logs are.
 
 Checkpoints of a task are those that were saved by hand if there are any, else a view of its run's log.
-
-The view needs the protocol (it folds a log), which stores must not import; a composition root puts it into `log_view`.
 """
 
 from __future__ import annotations
 
 import json
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable
-from typing import ClassVar
 
 import msgspec
 
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.log_reader import read_checkpoints
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.identity import check_run_id, digest
 
-__all__ = ["LogView", "LoggedCheckpointStore"]
-
-LogView = Callable[[RunStore, str], Awaitable[list[Checkpoint]]]
+__all__ = ["LoggedCheckpointStore"]
 
 _ENCRYPTED = "sealed:"  # how the names of encrypted documents begin
 _CHECKPOINT = b"checkpoint"
@@ -29,9 +24,6 @@ _CHECKPOINT = b"checkpoint"
 
 class LoggedCheckpointStore(CheckpointStore, RunStore):
     """A run store that also answers as a checkpoint store. Checkpoints saved by hand never enter a log."""
-
-    log_view: ClassVar[LogView | None] = None
-    """Reads the checkpoints of a log."""
 
     own_cipher: Cipher | None = None
     """What opens the logs of this store, and encrypts what else is written with it."""
@@ -54,8 +46,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         if texts:
             plain = [text if text[:1] == b"{" else self._cipher.decrypt_blob(task_id, _CHECKPOINT, text) for text in texts]
             return [Checkpoint.from_dict(json.loads(text)) for text in plain]
-        view = type(self).log_view
-        return await view(self, task_id) if view else []
+        return await read_checkpoints(self, self._cipher, task_id)
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
         """Keep the hand-saved checkpoints up to `step_index` (inclusive); -1 removes all. A log is not touched."""

@@ -16,7 +16,7 @@ import types
 import typing
 from collections import OrderedDict, abc
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from msgspec.structs import replace
 
@@ -305,8 +305,7 @@ def output_types(pipeline: Pipeline) -> list[OutputType]:
     """The output of each step of a pipeline's block, found out once for each pipeline."""
     if pipeline.output_types is None:
         pipeline.output_types = [OutputType(step.fn, step.name, votes=step.samples is not None) for step in pipeline.block]
-    found: list[OutputType] = pipeline.output_types
-    return found
+    return cast("list[OutputType]", pipeline.output_types)
 
 
 def task_copy(task: TaskRecord) -> Task:

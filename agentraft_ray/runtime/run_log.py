@@ -8,10 +8,10 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, Checkpoint, NewRun, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun, RunMeta, RunStore
 from agentraft_ray.checkpoint.codec import as_first_written, decode_output, encode_output
-from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint.log_reader import MAX_READ_RECORDS, read_blob, read_records
 from agentraft_ray.errors import (
     ForeignKey,
     InvalidConfig,
@@ -23,7 +23,6 @@ from agentraft_ray.errors import (
     RunNotFound,
     StoreError,
 )
-from agentraft_ray.events import verdict_of
 from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
@@ -35,7 +34,6 @@ from agentraft_ray.protocol.records import (
     Payload,
     Record,
     RunAdmitted,
-    StepCommitted,
     TaskRecord,
     decode_record,
     encode_record,
@@ -52,16 +50,12 @@ __all__ = [
     "append_entry",
     "blob_of",
     "changed_between",
-    "checkpoints_of_log",
     "conflict",
     "is_partial",
     "is_same",
     "run_id_of",
     "task_record",
 ]
-
-
-_READ_RECORDS_MAX = 5_000
 
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
@@ -263,23 +257,11 @@ class RunLogs:
 
     async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
         """All records of a run with their stored bytes. Raises LogCorrupted for what cannot be opened."""
-        found: list[tuple[Record, bytes]] = []
-        head = GENESIS
-        while True:
-            batch = await self.store.read(run_id, len(found), _READ_RECORDS_MAX)
-            for stored in batch:
-                found.append((decode_record(self.cipher.decrypt(run_id, len(found), stored, head)), stored))
-                head = chain(head, stored)
-            if len(batch) < _READ_RECORDS_MAX:
-                return found
+        return await read_records(self.store, self.cipher, run_id)
 
     async def blob(self, run_id: str, digest: bytes) -> bytes | None:
         """The content of a blob of a run, under any of its names; None if it is gone. Raises LogCorrupted."""
-        for name in self.cipher.blob_names(digest):
-            stored = await self.store.blob(run_id, name)
-            if stored is not None:
-                return self.cipher.decrypt_blob(run_id, name, stored)
-        return None
+        return await read_blob(self.store, self.cipher, run_id, digest)
 
     async def replay(self, run_id: str) -> AsyncIterator[tuple[RunState, Record]]:
         """The log of a run from its beginning, checked on the way: every record, with the state after it.
@@ -288,12 +270,12 @@ class RunLogs:
         """
         state = RunState(run_id)
         while True:
-            batch = await self.store.read(run_id, state.index, _READ_RECORDS_MAX)
+            batch = await self.store.read(run_id, state.index, MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
                 state.apply(record, stored)
                 yield state, record
-            if len(batch) < _READ_RECORDS_MAX:
+            if len(batch) < MAX_READ_RECORDS:
                 break
         meta = await self.meta(run_id)
         if meta.expired:
@@ -356,31 +338,6 @@ class PendingAdmission:
 
 def _expired(run_id: str, meta: RunMeta) -> RunExpired:
     return RunExpired(f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}", run_id=run_id, outcome=meta.outcome)
-
-
-async def checkpoints_of_log(store: RunStore, run_id: str, cipher: Cipher | None = None) -> list[Checkpoint]:
-    """A log as checkpoints: one for every step that is committed now, in the order of the pipeline."""
-    own_cipher = store.own_cipher if isinstance(store, LoggedCheckpointStore) else None
-    logs = RunLogs(store, cipher or own_cipher or NoCipher())
-    meta = await store.meta(run_id)
-    if meta is None or meta.expired:
-        return []
-    records = await logs.records(run_id)
-    state = RunState(run_id)
-    for record, stored in records:
-        state.apply(record, stored)
-    found = []
-    for step in range(state.plan.size):
-        if state.is_committed(step):
-            record = records[state.position(step)][0]
-            assert isinstance(record, StepCommitted)
-            data = record.output.data
-            if data is None:
-                data = await logs.blob(run_id, record.output.digest) or b""
-            verdict = verdict_of(record.certificate).to_dict()
-            name_ = state.plan.name(step)
-            found.append(Checkpoint(run_id, step, name_, decode_output(data), record.certificate.attempt, verdict, record.at))
-    return found
 
 
 class Acknowledged(msgspec.Struct, frozen=True, gc=False):

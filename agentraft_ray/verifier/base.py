@@ -10,7 +10,7 @@ import logging
 import time
 import unicodedata
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
@@ -45,11 +45,15 @@ __all__ = [
     "is_empty",
     "is_long",
     "listed",
+    "nonblocking",
     "read_in_time",
     "rest_of",
     "settable",
     "stop",
 ]
+
+V = TypeVar("V", bound="Verifier")
+_Verdict = Coroutine[Any, Any, VerificationResult]
 
 _log = logging.getLogger("agentraft_ray")
 _UNPRICED = (
@@ -249,8 +253,8 @@ def listed(request: VerifyInput) -> VerifyInput:
     return made
 
 
-def _of_users(verify: Callable[..., Any]) -> Callable[..., Any]:
-    """A `verify` of a user's class. One that was written with a plain ``def`` may block, so it runs in a thread."""
+def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a `verify` method so that it receives the history as a list, and runs in a thread if it is not async."""
     is_async = inspect.iscoroutinefunction(verify)
 
     @functools.wraps(verify)
@@ -263,18 +267,22 @@ def _of_users(verify: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _of_ours(verify: Callable[..., Any]) -> Callable[..., Any]:
-    """A `verify` of this package. Fixed rules read a long output in a thread, and abstain where that takes too long."""
+def nonblocking(verify: Callable[[V, VerifyInput], _Verdict]) -> Callable[[V, VerifyInput], _Verdict]:
+    """Decorate an async `verify` method that must not stall the event loop, whatever the size of the run.
+
+    The method receives the history as a lazy sequence instead of a list. If the verifier uses no model, a long output is verified in a
+    thread, and the verifier abstains if that takes too long.
+    """
 
     @functools.wraps(verify)
-    async def call(self: Verifier, request: VerifyInput) -> VerificationResult:
+    async def call(self: V, request: VerifyInput) -> VerificationResult:
         if _home.get() is not None or not is_long(request.output) or self.uses_model(request.step.criticality):
-            found: VerificationResult = await verify(self, request)
-            return found
+            return await verify(self, request)
         context = contextvars.copy_context()
         context.run(_home.set, asyncio.get_running_loop())
         return await read_in_time(self, request, lambda: context.run(asyncio.run, verify(self, request)))  # type: ignore[no-any-return]
 
+    vars(call)["is_nonblocking"] = True
     return call
 
 
@@ -347,9 +355,8 @@ class Verifier(ABC):
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         verify = vars(cls).get("verify")
-        if inspect.isfunction(verify):
-            is_ours = cls.__module__.partition(".")[0] == __name__.partition(".")[0]
-            cls.verify = (_of_ours if is_ours else _of_users)(verify)  # type: ignore[method-assign]
+        if inspect.isfunction(verify) and not getattr(verify, "is_nonblocking", False):
+            cls.verify = _adapted(verify)  # type: ignore[method-assign]
 
     @settable
     def name(self) -> str:

@@ -9,7 +9,7 @@ from agentraft_ray.blocking import in_thread, is_async
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
 
 __all__ = ["CallableVerifier", "verdict_of"]
 
@@ -50,6 +50,7 @@ class CallableVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return not self._blocking and not is_async(self._fn)  # a function that never waits sends no request
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         answer = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
         return verdict_of(answer, self._name, self._error_type)

@@ -11,7 +11,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, nonblocking, settable
 from agentraft_ray.verifier.content import fields_of, normalised, render, structured
 from agentraft_ray.verifier.mentions import for_any_size, mentions
 from agentraft_ray.verifier.sources import Sources
@@ -86,6 +86,7 @@ class CompletenessVerifier(Verifier):
     def uses_model(self, criticality: Criticality) -> bool:
         return False
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return self._reject(["anything: the output is empty"])

@@ -31,6 +31,7 @@ from agentraft_ray.verifier.base import (
     ask_now,
     fault,
     flaw_of,
+    nonblocking,
     rest_of,
     settable,
     stop,
@@ -103,6 +104,7 @@ class QuorumVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         return tuple(dict.fromkeys(one for member in self._members for one in member.engines()))
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing and any(isinstance(one, SchemaVerifier) and one.allows_empty(request.output) for one in self._members):
             request = replace(request, step=replace(request.step, may_be_empty=True))
@@ -301,6 +303,7 @@ class StepVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         return tuple(dict.fromkeys(engine for one in self._both for engine in one.engines()))
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         verdicts = await self._ask(request, self._verdict)
         return _joined([verdict for verdict in verdicts if verdict is not None])
@@ -465,6 +468,7 @@ class CachedVerifier(Verifier):
     async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
         return await self._verifier.second_opinion(request, previous)
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         key: bytes | None = self._key(request) if isinstance(request.history, (list, tuple)) else await in_thread(self._key, request)
         if key is None:

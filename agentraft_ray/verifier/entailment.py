@@ -16,7 +16,7 @@ from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.extras import describe_missing, missing_modules, require_extra
 from agentraft_ray.taxonomy import Cost, ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
 from agentraft_ray.verifier.content import leaves, render, structured
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.mentions import ANY_UNIT, Mention, decimal_mark_of, for_any_size, mentions
@@ -350,6 +350,7 @@ class EntailmentVerifier(Verifier):
     def missing(self) -> tuple[str, ...]:
         return (*missing_packages(), *self._check.missing())
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)

@@ -17,7 +17,7 @@ import msgspec
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
-from agentraft_ray.verifier.base import VerifyInput, settable
+from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.content import windows
@@ -111,6 +111,7 @@ class FittedVerifier(ThresholdVerifier):
     def missing(self) -> tuple[str, ...]:
         return missing_packages()
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)

@@ -16,7 +16,7 @@ from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, read_in_time, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
 from agentraft_ray.verifier.content import composed, leaves, pieces, structured
 from agentraft_ray.verifier.mentions import (
     Mention,
@@ -126,6 +126,7 @@ class GroundingVerifier(Verifier):
     def uses_model(self, criticality: Criticality) -> bool:
         return False
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)

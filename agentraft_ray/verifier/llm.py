@@ -28,7 +28,7 @@ from agentraft_ray.providers import (
 from agentraft_ray.providers.models import traits_of
 from agentraft_ray.taxonomy import FREE, Advice, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.tracebacks import described
-from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
@@ -159,6 +159,7 @@ class LLMVerifier(ThresholdVerifier):
     def __repr__(self) -> str:
         return f"<LLMVerifier {self.name}>"  # never the key
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)

@@ -9,7 +9,7 @@ from typing import Any
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, nonblocking, settable
 from agentraft_ray.verifier.callable import verdict_of
 
 __all__ = ["MockVerifier"]
@@ -49,6 +49,7 @@ class MockVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return True
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         answers = self._script.get(request.step.name, ())
         if answers:

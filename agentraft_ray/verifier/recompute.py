@@ -18,7 +18,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.values.instances import json_like
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
 from agentraft_ray.verifier.content import fields_of, structured
 from agentraft_ray.verifier.mentions import mentions
 
@@ -79,6 +79,7 @@ class RecomputeVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         return not self._blocking and not is_async(self._fn)
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         expected = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
         if expected is NOT_COMPUTABLE:

@@ -12,7 +12,7 @@ from typing import Any
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.content import leaves, pieces, render, structured
 
 __all__ = ["RulesVerifier"]
@@ -268,6 +268,7 @@ class RulesVerifier(Verifier):
         """One verdict for all that pass. It has no reasoning, which every commit would repeat."""
         return VerificationResult.ok(verifier=self.name)
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         return self.verify_now(request)
 

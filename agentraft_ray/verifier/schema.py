@@ -22,7 +22,7 @@ from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.values.annotations import classes_within, field_types, is_typed_dict, parts_of
 from agentraft_ray.values.fitting import Fitting, is_multiple
 from agentraft_ray.values.instances import IS_MISSING, Misfit, is_data_class
-from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonblocking, settable
 from agentraft_ray.verifier.content import data_of, leaves, plain
 
 __all__ = ["SchemaVerifier"]
@@ -86,6 +86,7 @@ class SchemaVerifier(Verifier):
         """Whether this empty output has the form, as one without items has that of a list."""
         return isinstance(output, (dict, list, tuple)) and not self._flaws_of(output)
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         output = request.output
         if is_empty(output) and not isinstance(output, (dict, list, tuple)):

@@ -9,7 +9,7 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import GIVEN, CalibrationSummary, Verifier, VerifyInput, ask, rest_of, settable
+from agentraft_ray.verifier.base import GIVEN, CalibrationSummary, Verifier, VerifyInput, ask, nonblocking, rest_of, settable
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
@@ -82,6 +82,7 @@ class TieredVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         return tuple(dict.fromkeys(one for tier in (self.l1, self.l2, self.l3) if tier is not None for one in tier.engines()))
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         criticality = request.step.criticality
         return await self._climb(request, self._above(criticality), criticality is not Criticality.LOW)

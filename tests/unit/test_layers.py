@@ -64,7 +64,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "protocol": _LEAVES,
     "providers": _LEAVES,
     "verifier": _LEAVES | {"providers"},
-    "checkpoint": _LEAVES,
+    "checkpoint": _LEAVES | {"protocol", "events"},
     "breaker": _LEAVES,
     "events": _LEAVES | {"protocol"},
     "result": _LEAVES | {"protocol", "events", "checkpoint"},

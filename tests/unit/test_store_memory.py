@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.checkpoint import AnswerKind, Checkpoint, Command, InMemoryCheckpointStore, LoggedCheckpointStore, LogTable
+from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray.checkpoint import AnswerKind, Checkpoint, Command, InMemoryCheckpointStore, LogTable
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import OutputNotEncodable, OwnershipLost, StoreError
 from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain
@@ -105,14 +106,10 @@ def test_an_inbox_that_nobody_empties_refuses_by_name() -> None:
         table.push_command("run", Command("c", b""))
 
 
-async def test_the_checkpoint_calls_show_the_log_where_nothing_was_saved_by_hand(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def view(store: RunStore, task_id: str) -> list[Checkpoint]:
-        return [Checkpoint(task_id, index, "step", record.decode(), 0) for index, record in enumerate(await store.read(task_id))]
-
-    monkeypatch.setattr(LoggedCheckpointStore, "log_view", view)
+async def test_checkpoints_come_from_the_log_unless_saved_by_hand() -> None:
     store = InMemoryCheckpointStore()
-    await store.admit("run", b"digest", b"admitted", b"head")
-    assert (await store.outputs("run")) == {"step": "admitted"}
+    await wrap(Pipeline([Step("step", lambda ctx: "committed")]), store=store).run(Task("goal", id="run"))
+    assert (await store.outputs("run")) == {"step": "committed"}
     await store.save(Checkpoint("run", 0, "mine", 1, 0))
     assert (await store.outputs("run")) == {"mine": 1}
 

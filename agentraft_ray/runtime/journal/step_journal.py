@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray.checkpoint.codec import Codec, encode_output
-from agentraft_ray.errors import InvalidPipeline, NonRetryableError, OutputNotEncodable
+from agentraft_ray.errors import AgentRaftError, InvalidPipeline, NonRetryableError, OutputNotEncodable
 from agentraft_ray.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray.pipeline import Pipeline, StepContext, Task
 from agentraft_ray.protocol.messages import InnerCall, Replay
@@ -28,7 +28,7 @@ from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.telemetry.logs import running_step
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments"]
+__all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments", "journal_of"]
 
 MAX_NAME_CHARS = 200
 _ARGUMENTS = Codec(sort_keys=True)
@@ -239,6 +239,14 @@ class _QuestionCall(StepCall):
             except ValueError as error:
                 self._id = digest_of_parts(self._id, answer.encode())[:16]
                 question = replace(question, text=self._question.text + plain_text(f" ({answer!r:.100} is not valid: {error})"))
+
+
+def journal_of(ctx: StepContext) -> StepJournal:
+    """Return the journal of a running step. Raises AgentRaftError if the step does not run under a coordinator."""
+    journal = None if ctx.host is None else ctx.host.journal
+    if not isinstance(journal, StepJournal):
+        raise AgentRaftError("an agent step must run under a coordinator. Use wrap(pipeline).run(task).")
+    return journal
 
 
 def digest_of_arguments(arguments: Any, name: str) -> bytes:

@@ -14,6 +14,7 @@ from openai import AsyncOpenAI
 
 from agentraft_ray.agents import current_step
 from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.runtime.step_runner import RunningStep
 from agentraft_ray.testing.adapter_conformance.specs import NEEDS_APPROVAL, AgentSpec
 from agentraft_ray.testing.adapter_conformance.world import INJECTED_QUESTION, ROOT_TASK, TOOL_QUESTION
 
@@ -163,6 +164,7 @@ class Kit:
             response.raise_for_status()
         if reply.get("interruption") == "timeout":
             assert ctx is not None
+            assert isinstance(ctx.host, RunningStep)
             ctx.host.expire()
             await asyncio.sleep(0.01)  # An effect is still running when its attempt is cancelled.
         if "value" not in reply:

@@ -18,7 +18,7 @@ from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray.providers.connections import current_visit
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier.base import VerifyInput, settable
+from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.prompt import PASS, RENDERING_VERSION, classifier_texts, question, user_prompt
@@ -148,6 +148,7 @@ class VLLMVerifier(ThresholdVerifier):
         if self._http is None:
             local_engines().close(self._settings)
 
+    @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.says_nothing:
             return VerificationResult.fail(ErrorType.INCOMPLETE, reasoning="the output is empty", verifier=self.name, is_fact=True)
