@@ -85,8 +85,7 @@ class RemoteExecutor:
                 event = reply.event if type(reply) is Answered else WorkerLost(command.call)
                 if type(event) is StepReturned:
                     known = run.hosted.block[command.step % run.hosted.width]
-                    latest, half = event.cost.seconds, known.seconds * 0.5
-                    known.seconds = latest if latest > half else half  # noqa: FURB136 - `max` takes eight times as long
+                    known.seconds = max(event.cost.seconds, known.seconds / 2)
                 self.on_answer(run, event, command.step)
 
     def lost(self, requests: Iterable[StepRequest | VerdictRequest]) -> None:

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
-    "DIGEST_FRAME",
     "GENESIS",
     "NO_OWNER",
     "OwnerToken",
@@ -26,9 +25,6 @@ _DIGEST_BYTES = 32
 
 GENESIS = bytes(_DIGEST_BYTES)
 """The head hash of an empty log."""
-
-DIGEST_FRAME = _DIGEST_BYTES.to_bytes(8, "big")
-"""What `digest_of_parts` puts before a part that is a digest itself."""
 
 
 class OwnerToken(NamedTuple):

@@ -116,25 +116,17 @@ class CoordinatorBreakers:
 
     def acquire(self, command: AcquirePermit, run_id: str, now_s: float) -> PermitGranted | PermitDenied | None:
         """Returns a permit, or when to ask again; None if the actor must be asked. Then `answered` or `give_up` returns the answer."""
-        permit = self.permit_now(command.scope, command.attempt_id, run_id)
-        if permit is not None:
-            return PermitGranted(command.call, permit)
-        found = self._scopes[command.scope]
+        found = self._scopes.get(command.scope) or self._meet(command.scope)
+        if found.open_until_s is None:
+            if not self._is_at_work:
+                self._is_at_work = True
+                self._wake()
+            return PermitGranted(command.call, LocalPermit(command.scope, found.generation, command.attempt_id, run_id))
         if now_s >= self._open_until_s(found, now_s) and now_s >= found.ask_at_s and command.scope not in self._asking:
             self._asking[command.scope] = (command, run_id)
             self._wake()
             return None
         return self._denied(found, command, now_s)
-
-    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> LocalPermit | None:
-        """The permit of a closed scope; None for an open one."""
-        found = self._scopes.get(scope) or self._meet(scope)
-        if found.open_until_s is not None:
-            return None
-        if not self._is_at_work:
-            self._is_at_work = True
-            self._wake()
-        return LocalPermit(scope, found.generation, attempt_id, run_id)
 
     def settle(self, permit: object, outcome: str, now_s: float) -> None:
         """How the work under a permit ended: "success", "failure" or "released". What is void or unknown changes nothing."""
@@ -423,7 +415,6 @@ class ClusterBreakers:
         self.has_heard = asyncio.Event()  # from the actor, in this incarnation
         self.local = CoordinatorBreakers(policy, client, self._wake, timings)
         self.acquire: Callable[[AcquirePermit, str, float], PermitGranted | PermitDenied | None] = self.local.acquire
-        self.permit_now = self.local.permit_now
         self.settle = self.local.settle
 
     def shut(self, scope: str, for_s: float) -> None:

@@ -43,8 +43,6 @@ class Cipher(Protocol):
     `decrypt` and `decrypt_blob` raise LogCorrupted for bytes that this cipher did not make for that run and place.
     """
 
-    encrypts: bool  # if not, it changes nothing that is written, and writers need not call it
-
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
         """The bytes to store for the record at `index`; `head` = the head hash of the log before it."""
 
@@ -66,8 +64,6 @@ class Cipher(Protocol):
 
 class NoCipher:
     """No encryption: bytes are stored as they are and blobs are named by their digest."""
-
-    encrypts = False
 
     def encrypt(self, run_id: str, index: int, data: bytes, head: bytes = GENESIS) -> bytes:
         """`data` itself."""
@@ -111,8 +107,6 @@ class EncryptingCipher:
     Raises:
         InvalidConfig: a key that is not 32 bytes, or the package `cryptography` is missing.
     """
-
-    encrypts = True
 
     def __init__(self, key: bytes | str | Sequence[bytes | str]) -> None:
         given = [key] if isinstance(key, (bytes, str)) else list(key)

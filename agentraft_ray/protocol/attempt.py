@@ -14,7 +14,7 @@ from agentraft_ray.protocol.plan import StepSpec
 from agentraft_ray.protocol.records import Certificate, Payload, Wait
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ASKING", "JUDGING", "PERMIT", "RUNNING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "leader"]
+__all__ = ["ASKING", "WAITS_OUTSIDE", "Attempt", "Phase", "RunningEffect", "leader"]
 
 T = TypeVar("T")
 
@@ -38,9 +38,6 @@ class Phase(Enum):
     AWAY = "a service that is away"
     BLOCKED = "a verifier that does not answer"
 
-
-# The phases of every step, as names of the module: in 3.11 a look-up in an Enum's class runs slow Python code.
-PERMIT, RUNNING, JUDGING = Phase.PERMIT, Phase.RUNNING, Phase.JUDGING
 
 WAITS_OUTSIDE = frozenset({Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.AWAY, Phase.BLOCKED})
 ASKING = frozenset({Phase.PERMIT, Phase.PROBE})

@@ -18,7 +18,7 @@ from agentraft_ray.protocol import calls, transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit, StepCalled
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
-from agentraft_ray.protocol.run import EFFECT_GRACE_S, Encrypt, PermitNow, Run
+from agentraft_ray.protocol.run import EFFECT_GRACE_S, Encrypt, Run
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE
 
@@ -31,16 +31,13 @@ class RunMachine(Run):
     """Drives one run on behalf of the owner `state.token`.
 
     `state` is the fold of a log whose last claim is that token's. `encrypt` makes stored bytes of record bytes; None: they are the
-    same. `listening`: there are observers, so `Announce` commands are needed. With `permit_now`, first attempts need no round trip to
-    a closed breaker.
+    same. `listening`: there are observers, so `Announce` commands are needed.
     """
 
     __slots__ = ("_full", "_head", "_index", "_is_drained", "_is_started")
 
-    def __init__(
-        self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True, permit_now: PermitNow | None = None
-    ) -> None:
-        super().__init__(state, encrypt=encrypt, listening=listening, permit_now=permit_now)
+    def __init__(self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True) -> None:
+        super().__init__(state, encrypt=encrypt, listening=listening)
         self._index, self._head = state.index, state.head  # where the log is when all that was taken is appended
         self._full: tuple[Ready, ...] = ()  # appends that are full, before the next one
         self._is_started = False
@@ -84,8 +81,6 @@ class RunMachine(Run):
                     calls.called_late(self, event)
             else:
                 rule(self, attempt, event)
-                if attempt.calls and not self._records and self.late is FREE and self.state.parked is None:
-                    return  # the attempt is still at work, and nothing else has changed
         elif type(event) is CommandReceived:
             self._take_command(event)
         else:
@@ -191,14 +186,6 @@ class RunMachine(Run):
         """Whether the answer to `call` still matters. An abandoned call need not even begin."""
         return call.token == self.token and call.number in self._calls
 
-    def takes_verdict_with(self, call: Call) -> bool:
-        """Whether the answer to a `RunStep` may be a `StepJudged`: the first attempt at a step, without votes, and with no
-        other attempt that could end the run before this one's cost is known."""
-        attempt = self._calls.get(call.number) if call.token == self.token and len(self.attempts) == 1 else None
-        if attempt is None or attempt.votes is not None:
-            return False
-        return self.state.is_straight or attempt.step not in self.state.histories
-
     def permits(self) -> list[object]:
         """Permits of the breaker that are held now; a host that drops the machine gives them back."""
         own = [permit for attempt in self.attempts.values() for permit in (attempt.permit, attempt.probe)]
@@ -211,7 +198,7 @@ class RunMachine(Run):
         state, attempts = self.state, self.attempts
         if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
-        for step in sorted(state.ready) if len(state.ready) > 1 else tuple(state.ready):
+        for step in sorted(state.ready):
             # An attempt may end immediately.
             while step in state.ready and step not in attempts and state.finished is None and not self.deferred:
                 transitions.open_attempt(self, step)

@@ -37,7 +37,6 @@ __all__ = [
     "ShutScope",
     "StepAsked",
     "StepCalled",
-    "StepJudged",
     "StepRaised",
     "StepReturned",
     "Tick",
@@ -64,18 +63,6 @@ class StepReturned(_Event, frozen=True):
     call: Call
     data: bytes
     cost: Cost = FREE
-
-
-class StepJudged(_Event, frozen=True):
-    """`StepReturned` and the verdict about its output in one, from a host whose rules take no time. See `RunMachine.takes_verdict_with`.
-
-    Only the owner of a run makes one: it is no message that a worker can send.
-    """
-
-    call: Call
-    data: bytes
-    cost: Cost
-    result: VerificationResult
 
 
 class StepRaised(_Event, frozen=True):
@@ -200,7 +187,6 @@ class Tick(_Event, frozen=True):
 
 AnyEvent = (
     StepReturned
-    | StepJudged
     | StepRaised
     | StepCalled
     | StepAsked
@@ -251,7 +237,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class RunStep(_Event, frozen=True):
     """Run a step function. `fresh_worker` = alone in a new worker, since two have been lost with it.
 
-    `keys_of` is the run whose idempotency keys the step uses, or "" for its own. `replay` is None if the step has no history.
+    `keys_of` is the run whose idempotency keys the step uses, or "" for its own.
     """
 
     call: Call
@@ -263,7 +249,7 @@ class RunStep(_Event, frozen=True):
     timeout_s: float | None
     fresh_worker: bool
     keys_of: str = ""
-    replay: Replay | None = None
+    replay: Replay = Replay()
 
 
 class Verify(_Event, frozen=True):

@@ -18,16 +18,13 @@ from agentraft_ray.protocol.records import CostBooked, ErrorInfo, Payload, Recor
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["EFFECT_GRACE_S", "Encrypt", "PermitNow", "Run"]
+__all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]
 
 EFFECT_GRACE_S = 30.0
 """How long a run waits for the result of an effect whose attempt has ended, in seconds."""
 
 Encrypt = Callable[[str, int, bytes, bytes], bytes]
 """(run id, index, record bytes, head hash before it) -> stored bytes."""
-
-PermitNow = Callable[[str, str, str], object | None]
-"""(scope, attempt id, run id) -> the permit of a breaker that is closed. None: the machine asks with `AcquirePermit`. It must not wait."""
 
 
 class Run:
@@ -53,7 +50,6 @@ class Run:
         "late",
         "listening",
         "now",
-        "permit_now",
         "plan",
         "policies",
         "running_effects",
@@ -61,16 +57,12 @@ class Run:
         "token",
     )
 
-    def __init__(
-        self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True, permit_now: PermitNow | None = None
-    ) -> None:
+    def __init__(self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True) -> None:
         self.state = state
         self.plan = state.plan
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
-        is_plain = self.policies.breaker and self.policies.budget is None
-        self.permit_now = permit_now if is_plain else None  # see `transitions._begin_first`
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
@@ -134,7 +126,7 @@ class Run:
 
     def book_late(self, *, given_up: tuple[tuple[int, int, int], ...] = (), unmade: tuple[tuple[int, int, int], ...] = ()) -> None:
         """Append the costs that no other record has."""
-        if given_up or unmade or (self.late is not FREE and self.late != FREE):
+        if given_up or unmade or self.late != FREE:
             self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
 
@@ -171,8 +163,7 @@ class Run:
     def close_call(self, attempt: Attempt, number: int) -> int:
         """The call was answered. Returns its purpose."""
         del self._calls[number]
-        if self.running_effects:
-            self._await_effects_of(number)
+        self._await_effects_of(number)
         return attempt.calls.pop(number)
 
     def abandon_calls(self, attempt: Attempt) -> None:
@@ -197,11 +188,9 @@ class Run:
 
     def close(self, attempt: Attempt, outcome: str) -> None:
         """End an attempt. `outcome` is for the breaker."""
-        if attempt.calls:
-            self.abandon_calls(attempt)
+        self.abandon_calls(attempt)
         self.release(attempt, outcome)
-        if attempt.probe is not None:
-            self.release_probe(attempt, "released")
+        self.release_probe(attempt, "released")
         self.attempts.pop(attempt.step, None)
 
     def abandon(self, attempt: Attempt) -> None:

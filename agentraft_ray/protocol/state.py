@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Set
 from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.identity import DIGEST_FRAME, GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
+from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
@@ -150,7 +150,6 @@ _MEMOS = frozenset({"plan", "_hashed", "_made_from"})  # what follows from the r
 
 _GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
-_STRAIGHT = frozenset({RunAdmitted, OwnerClaimed, StepCommitted})
 _FRESH = StepHistory()
 _NOTHING: frozenset[Any] = frozenset()  # what most runs have of most things; a set of their own would take 232 bytes
 
@@ -207,7 +206,6 @@ class RunState:
         "head",
         "histories",
         "index",
-        "is_straight",
         "journals",
         "keys_of",
         "parked",
@@ -244,7 +242,6 @@ class RunState:
         self.former_verifiers: tuple[str, ...] = ()
         self.keys_of = ""
         self.committed = 0
-        self.is_straight = True  # its log has only its admission, claims and commits, so all of the tables below but `ready` are empty
         self.ready: set[int] = set()
         self.histories: dict[int, StepHistory] = {}
         self.accusations: dict[int, tuple[int, int]] = {}  # accuser -> (suspect, position of its commit)
@@ -291,22 +288,16 @@ class RunState:
 
     def history(self, step: int) -> StepHistory:
         """The step's history; read-only, a shared empty one where nothing happened yet."""
-        return _FRESH if self.is_straight else self.histories.get(step, _FRESH)
+        return self.histories.get(step, _FRESH)
 
     def made_from(self, step: int) -> _Origin:
         """What a verdict about the step's output must be bound to: the log positions of its parents' present commits, and the
         digests of its inputs (the task and its parents' outputs), of its goal, and of the policy that it is judged under."""
         known = self._made_from.get(step)
         if known is None:
-            plan = self.plan
-            parents = plan.parents(step)
-            if len(parents) == 1:  # most steps have one; the same digest as below, in less time
-                positions: tuple[int, ...] = (self._positions[parents[0]],)
-                inputs = digest(DIGEST_FRAME + self.task_digest + DIGEST_FRAME + self.output_digest(parents[0]))
-            else:
-                positions = tuple(map(self.position, parents))
-                inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
-            known = (positions, inputs) + plan.standards[step % plan.width]
+            parents = self.plan.parents(step)
+            inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
+            known = (tuple(map(self.position, parents)), inputs, *self.plan.standards[step % self.plan.width])
             if step in self.ready:
                 self._made_from[step] = known
         return known
@@ -372,8 +363,6 @@ class RunState:
             self._refuse("a log starts with the admission of its run")
         if self.finished is not None and kind is not RunReopened:
             self._refuse("nothing follows the end of a run")
-        if kind not in _STRAIGHT:
-            self.is_straight = False
         try:
             _APPLY[kind](self, record)
         except (LookupError, ArithmeticError, ValueError) as error:  # a step that does not exist, a digest that is none ...
@@ -439,16 +428,10 @@ class RunState:
         certificate, output, plan, status = record.certificate, record.output, self.plan, self._status
         step = certificate.step
         self._check_subject(certificate, output.digest)
-        if output is not self._hashed:
-            self._check_payload(output, certificate.output)
-        spec = plan.step(step)
-        if certificate.kind != "pass" or spec.needs_approval or spec.approve_before:
-            self._check_approval(certificate, spec)
-        if self.is_straight:
-            self.charged = self.cost = record.cost if self.cost is FREE else self.cost + record.cost
-        else:
-            self._settle(step, certificate.attempt, record.cost)
-            self._forget_attempts(step)
+        self._check_payload(output, certificate.output)
+        self._check_approval(certificate, plan.step(step))
+        self._settle(step, certificate.attempt, record.cost)
+        self._forget_attempts(step)
         status[step] = _COMMITTED
         self._positions[step] = self.index
         _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
@@ -456,7 +439,7 @@ class RunState:
         self.ready.discard(step)
         del self._made_from[step]
         for child in plan.children(step):
-            if not status[child] and (plan.is_chain or all(map(status.__getitem__, plan.parents(child)))):
+            if not status[child] and all(map(status.__getitem__, plan.parents(child))):
                 self.ready.add(child)
         self._progress(record.at)
 
@@ -678,8 +661,7 @@ class RunState:
         if record.outcome == "succeeded" and self.committed != self.plan.size:
             self._refuse("a run succeeds only when every step is committed")
         self._unpark(record.at)
-        if record.late is not FREE:
-            self._book(record.late)
+        self._book(record.late)
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
@@ -722,8 +704,7 @@ class RunState:
         self.claims = 0
         self.resumed_at = 0.0
         self._hashed = None
-        if self.parked is not None:
-            self._unpark(at)
+        self._unpark(at)
 
     def _unpark(self, at: float) -> None:
         if self.parked is not None:
@@ -752,7 +733,7 @@ class RunState:
                 self._book(cost)
                 return
         if self.charged is self.cost and not self.reservations:  # nothing was ever reserved: one sum serves as both
-            self.charged = self.cost = cost if self.cost is FREE else self.cost + cost
+            self.charged = self.cost = self.cost + cost
             return
         self.cost = self.cost + cost
         reserved = sum([self.reservations.pop(key) for key in list(self.reservations) if key[:2] == (step, attempt)], FREE)
@@ -803,13 +784,12 @@ class RunState:
     def _check_binding(self, certificate: Certificate, output: bytes) -> None:
         """The certificate is about this output of the step's present attempt, made from its parents' present commits."""
         step = certificate.step
-        if not self.is_straight or certificate.lineage or certificate.attempt:
-            self._check_number(step, certificate.lineage, certificate.attempt)
+        self._check_number(step, certificate.lineage, certificate.attempt)
         if certificate.run != self.run_id and not self._is_copied() and not self._is_proposed(certificate):
             self._refuse(f"the verdict is about run {certificate.run}")
         if certificate.output != output:
             self._refuse("the verdict is about another output")
-        parents, inputs, goal, policy = self._made_from.get(step) or self.made_from(step)
+        parents, inputs, goal, policy = self.made_from(step)
         if certificate.parents != parents or certificate.inputs != inputs:
             self._refuse("the verdict was made on other inputs than the parents' present commits")
         if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):

@@ -13,7 +13,7 @@ from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.identity import digest
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol import budget, calls, outage
-from agentraft_ray.protocol.attempt import JUDGING, PERMIT, RUNNING, Attempt, Phase, leader
+from agentraft_ray.protocol.attempt import Attempt, Phase, leader
 from agentraft_ray.protocol.messages import (
     AcquirePermit,
     CommandReceived,
@@ -22,7 +22,6 @@ from agentraft_ray.protocol.messages import (
     RunStep,
     StepAsked,
     StepCalled,
-    StepJudged,
     StepRaised,
     StepReturned,
     VerdictReturned,
@@ -63,13 +62,10 @@ def open_attempt(run: Run, step: int) -> None:
     state, spec = run.state, run.plan.step(step)
     history = state.history(step)
     attempt = run.attempts[step] = Attempt(step, spec, history.lineage, history.attempt, history.hint)
-    if state.is_straight and not spec.approve_before:
-        _begin_first(run, attempt)
-        return
     attempt.cost = attempt.booked = state.booked.get(step, FREE)
     if step in state.accusations:
         recheck(run, attempt)
-    elif step in state.histories and state.exhausted(step):
+    elif state.exhausted(step):
         _fail_exhausted(run, step)
     elif step in state.proposed:
         resume(run, attempt, state.proposed[step])
@@ -78,25 +74,8 @@ def open_attempt(run: Run, step: int) -> None:
         attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
     elif state.questions.get(step):
         calls.await_answers(run, attempt)
-    elif step not in state.histories:
-        _begin_first(run, attempt)
     elif not _backs_off(run, attempt, history):
         ask_permit(run, attempt)
-
-
-def _begin_first(run: Run, attempt: Attempt) -> None:
-    """Dispatch a first attempt at once if its breaker is closed.
-
-    Asking delays the dispatch until the last append is stored, and some runs need that. A failure must count before its retry asks. A
-    reservation must follow the refunds of other steps. A listener must not hear of a step that a cancellation overtakes.
-    """
-    permit_now, step = run.permit_now, attempt.step
-    if permit_now is not None and not run.listening and run.state.parked is None:
-        attempt.permit = permit_now(run.plan.scope(step), run.attempt_id(step, 0, 0), run.state.run_id)
-    if attempt.permit is None:
-        ask_permit(run, attempt)
-    else:
-        _dispatch(run, attempt)
 
 
 def _fail_exhausted(run: Run, step: int) -> None:
@@ -131,7 +110,7 @@ def ask_permit(run: Run, attempt: Attempt) -> None:
     if not run.policies.breaker:
         _dispatch(run, attempt)
         return
-    attempt.phase = PERMIT
+    attempt.phase = Phase.PERMIT
     name = run.attempt_id(attempt.step, attempt.lineage, attempt.number)
     run.command(AcquirePermit(run.open_call(attempt), run.plan.scope(attempt.step), name))
 
@@ -185,8 +164,7 @@ def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
     """Send the attempt to a worker: one call, or as many samples as the vote still needs."""
-    if run.listening:
-        run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
+    run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
     if attempt.spec.ahead_by:
         _begin_vote(run, attempt)
@@ -211,13 +189,13 @@ def _draw(run: Run, attempt: Attempt, count: int) -> None:
 
 
 def _send(run: Run, attempt: Attempt, sample: int) -> None:
-    short = None if run.policies.budget is None else budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
+    short = budget.reserve(run, attempt.step, attempt.lineage, attempt.number, sample)
     if short is not None:
         budget.fail(run, attempt.step, *short)
         return
     timeout_s = attempt.spec.timeout_s
     attempt.due = None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
-    attempt.phase = RUNNING
+    attempt.phase = Phase.RUNNING
     run.command(
         RunStep(
             run.open_call(attempt, sample),
@@ -229,7 +207,7 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
             timeout_s,
             attempt.losses.get(sample, 0) > 1,
             run.state.keys_of,
-            None if run.state.is_straight else calls.replay_for(run, attempt),
+            calls.replay_for(run, attempt),
         )
     )
 
@@ -244,8 +222,7 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     if run.policies.budget is not None:
         run.book_late(unmade=((attempt.step, attempt.number, sample),))
     run.release(attempt, "released")
-    if attempt.probe is not None:
-        run.release_probe(attempt, "released")
+    run.release_probe(attempt, "released")
     name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
     attempt.children = tuple(Wait(one.kind, f"{name}: {one.detail}") for one in event.children)
     attempt.children_due = event.children_due
@@ -277,21 +254,21 @@ def _wake(run: Run, attempt: Attempt) -> None:
     """Resume a suspended step. A step that is still running resumes as soon as it is suspended."""
     if attempt.phase is Phase.ANSWER:
         _resume_step(run, attempt)
-    elif attempt.phase is RUNNING:
+    elif attempt.phase is Phase.RUNNING:
         attempt.is_woken = True
 
 
 # --- back from a worker ----------------------------------------------------------------------------------------------------------
 
 
-def returned(run: Run, attempt: Attempt, event: StepReturned | StepJudged) -> None:
+def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
     run.close_call(attempt, event.call.number)
-    attempt.cost = event.cost if attempt.cost is FREE else attempt.cost + event.cost
+    attempt.cost = attempt.cost + event.cost
     if attempt.away_since or attempt.outage is not None:
         outage.ended(run, attempt)
     if attempt.votes is None:
         attempt.payload = run.state.payload_of(event.data)
-        judge(run, attempt, event.result if type(event) is StepJudged else None)
+        judge(run, attempt)
         return
     attempt.votes.setdefault(digest(event.data), []).append(event.data)
     _count_votes(run, attempt)
@@ -393,7 +370,6 @@ def fail_attempt(
 
 _MEMORY = "memory"  # the verifier of what is rejected unseen
 _DETAIL_CHARS_MAX = 500
-_PASS = VerdictKind.PASS  # in 3.11 a look-up in an Enum's class is slow
 # Runs that wait for the same verifier do not all come back in one moment.
 _SPREAD_SHARE = 0.1
 _SPREAD_S_MAX = 10.0
@@ -402,22 +378,17 @@ HUMAN = "human:"
 """Prefix of the verifier's name where a person refused an output."""
 
 
-def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -> None:
-    """Ask for a verdict, unless one is `given`. About an output that was rejected before, ask another mechanism than the one that did."""
+def judge(run: Run, attempt: Attempt) -> None:
+    """Request a verdict. An output that was rejected before goes to a different verifier."""
     assert attempt.payload is not None
-    before = () if run.state.is_straight else run.state.rejected_before(attempt.step, attempt.payload.digest)
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest)
     if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
         _settle_repeat(run, attempt)
         return
     attempt.opinion = before[0].certificate.verifier if before else ""
-    if run.listening:
-        run.announce("step_verifying", attempt.step, attempt.number)
-    if given is not None and not before:
-        attempt.cost = attempt.cost + given.cost
-        _take_verdict(run, attempt, given)
-        return
+    run.announce("step_verifying", attempt.step, attempt.number)
     timeout_s = run.policies.verifier_timeout_s
-    attempt.phase, attempt.due = JUDGING, run.now + timeout_s
+    attempt.phase, attempt.due = Phase.JUDGING, run.now + timeout_s
     run.command(
         Verify(
             run.open_call(attempt),
@@ -427,7 +398,7 @@ def judge(run: Run, attempt: Attempt, given: VerificationResult | None = None) -
             -1,
             attempt.opinion,
             timeout_s,
-            None if run.policies.budget is None else budget.allowance(run, attempt),
+            budget.allowance(run, attempt),
         )
     )
 
@@ -453,19 +424,15 @@ def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
 
 def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     run.close_call(attempt, event.call.number)
-    if event.result is not None:
-        attempt.cost = attempt.cost + event.cost
-    _take_verdict(run, attempt, event.result)
-
-
-def _take_verdict(run: Run, attempt: Attempt, result: VerificationResult | None) -> None:
+    result = event.result
     if result is None:  # no other mechanism for the repeated output
         _settle_repeat(run, attempt)
         return
+    attempt.cost = attempt.cost + event.cost
     match result.kind:
-        case kind if kind is _PASS:
+        case VerdictKind.PASS:
             certificate = _certify_attempt(run, attempt, result)
-            if attempt.spec.needs_approval and attempt.spec.asks_a_person(certificate.approval):
+            if attempt.spec.asks_a_person(certificate.approval):
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)
@@ -512,11 +479,11 @@ def _certify(run: Run, step: int, output: bytes, result: VerificationResult, rem
         result.verifier,
         result.prompt,
         result.calibration,
-        result.kind._value_,  # what `value` looks up slowly
-        result.error_type._value_,
+        result.kind.value,
+        result.error_type.value,
         result.confidence,
         result.cached,
-        None if result.cost is FREE or result.cost == FREE else result.cost,
+        None if result.cost == FREE else result.cost,
         result.approval,
         Remarks(result.hint or "", result.reasoning, result.evidence)
         if remarks and (result.reasoning or result.hint or result.evidence)
@@ -749,7 +716,6 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.PROBE, PermitGranted): probe_granted,
     (Phase.PROBE, PermitDenied): probe_denied,
     (Phase.RUNNING, StepReturned): returned,
-    (Phase.RUNNING, StepJudged): returned,
     (Phase.RUNNING, StepRaised): raised,
     (Phase.RUNNING, StepCalled): calls.called,
     (Phase.RUNNING, StepAsked): asked,
@@ -835,7 +801,7 @@ def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) ->
 
 def _take_wake(run: Run, command: CommandReceived) -> None:
     """Resume the steps that may be waiting for a child run that has received a command."""
-    attempts = [one for one in run.attempts.values() if one.children or one.phase is RUNNING]
+    attempts = [one for one in run.attempts.values() if one.children or one.phase is Phase.RUNNING]
     _take(run, command, bool(attempts))
     for attempt in attempts:
         if attempt.step in run.attempts:  # resuming an earlier one may have exhausted the budget

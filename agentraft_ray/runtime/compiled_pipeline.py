@@ -296,8 +296,6 @@ class Breakers(Protocol):
 
     def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied | None: ...
 
-    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> object | None: ...
-
     def settle(self, permit: object, outcome: str, now: float, /) -> None: ...
 
     def shut(self, scope: str, for_s: float) -> None: ...
@@ -339,13 +337,13 @@ class HostedPipeline:
             HostedStep(output_type, None if callable(step.needs_approval) else verifier)
             for step, output_type, verifier in zip(compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True)
         ]
-        self.last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
+        self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
 
     def checked(self, result: object) -> VerificationResult:
         """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""
-        if self.last_checked[0] is result:
-            return self.last_checked[1]
+        if self._last_checked[0] is result:
+            return self._last_checked[1]
         verdict = checked_verdict(result, self.compiled.verifier.name, self.compiled.limits)
         if isinstance(result, VerificationResult) and type(result.evidence) is tuple:
-            self.last_checked = (result, verdict)
+            self._last_checked = (result, verdict)
         return verdict

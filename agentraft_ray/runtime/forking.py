@@ -216,7 +216,7 @@ async def fork(logs: RunLogs, run_id: str, step: str, new_id: str, plan: Plan | 
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
     state.apply(admitted, first)
-    created, meta = await logs.store.admit(new_id, logs.admission_of(origin.task), first, state.head)
+    created, meta = await logs.store.admit(new_id, logs.admission_of(origin), first, state.head)
     if not created:
         state = await _begun(logs, state, meta)
     elif span is not None:

@@ -48,12 +48,6 @@ class LocalBreakers:
                 return PermitDenied(command.call, answer.scope, min(answer.retry_at_s, now + _SOON_S), is_tried=True)
             return PermitDenied(command.call, answer.scope, answer.retry_at_s)
 
-    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> LocalPermit | None:
-        """See `PermitNow`. The plain breaker counts all steps together, so it is asked after the last outcome was counted."""
-        with self._turn:
-            generation = None if self._plain is not None else self._scoped.closed_generation(scope)
-        return None if generation is None else LocalPermit(scope, generation, attempt_id, run_id)
-
     def standings(self, now: float) -> dict[str, tuple[ScopeStatus, int, int]]:
         """See `ScopedBreakers.standings`."""
         with self._turn:

@@ -165,18 +165,14 @@ class RunLogs:
         stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
         state.apply(record, stored)
-        return self._kept_as(state.task_digest), stored, state
+        return self.admission_of(state), stored, state
 
-    def admission_of(self, task: TaskRecord) -> bytes:
-        """What the store keeps of a task to know it again. With a key, no one else can check a guess by it."""
-        return self._kept_as(digest_of_task(task))
-
-    def _kept_as(self, digest: bytes) -> bytes:
-        return self.cipher.blob_name(digest) if self.cipher.encrypts else digest
+    def admission_of(self, state: RunState) -> bytes:
+        """Return the digest by which the store recognizes a run's task. With a key, it cannot be used to check a guess."""
+        return self.cipher.blob_name(state.task_digest)
 
     def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
-        data = encode_record(record)
-        return self.cipher.encrypt(run_id, index, data, head) if self.cipher.encrypts else data
+        return self.cipher.encrypt(run_id, index, encode_record(record), head)
 
     async def refuse_another(self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta) -> None:
         """Check that the stored run `meta` is the one that was to be admitted. A finished run is, whatever pipeline it had: its log

@@ -34,7 +34,6 @@ from agentraft_ray.protocol.messages import (
     RunStep,
     ShutScope,
     StepCalled,
-    StepJudged,
     StepRaised,
     StepReturned,
     Tick,
@@ -78,7 +77,6 @@ class ActiveRun:
         "is_draining",
         "is_gone",
         "machine",
-        "needs_verifier",
         "outputs",
         "ready",
         "recording",
@@ -104,19 +102,17 @@ class ActiveRun:
         self.hosted = hosted
         self.state = state
         self.task = task_copy(state.task)  # for rules of this process alone
-        encrypt = cipher.encrypt if cipher.encrypts else None
-        self.machine = RunMachine(state, encrypt=encrypt, listening=listening, permit_now=hosted.breakers.permit_now)
+        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.max_cached_outputs_bytes)
         self.commits: Commits | None = None  # for hosts that make its result
-        self.needs_verifier: bytes | None = None  # an output about which rules had no instant verdict
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
         self.recording: dict[int, asyncio.Future[CallAcknowledged | None]] | None = None
         self.seen: set[str] | None = None
         self.announced_waits: tuple[Wait, ...] | None = None
         self.wake_at: float | None = None
-        self.acknowledged = Answer(_APPENDED, state.token, state.index, state.head)
+        self.acknowledged = Answer(AnswerKind.APPENDED, state.token, state.index, state.head)
         self.trace = trace
         if trace is not None:
             trace.follow(state.token.epoch, state.traced_epochs[0])
@@ -197,9 +193,11 @@ class Executor(Protocol):
         """What the open calls of a run have cost so far, where that is known at once."""
 
 
-def _instant_verdict(run: ActiveRun, step: int, attempt: int, data: bytes, timeout_s: float) -> VerificationResult | None:
-    """The verdict of rules that take no time; None where a verifier must be asked."""
-    hosted = run.hosted
+def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
+    """Return the verdict of rules that take no time, or None if the executor must call a verifier."""
+    if command.output is None or command.output.data is None or command.previous:  # a large output may be in the store only
+        return None
+    hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
     verifier = known.instant_verifier
     if verifier is None:
@@ -212,27 +210,14 @@ def _instant_verdict(run: ActiveRun, step: int, attempt: int, data: bytes, timeo
         if len(data) > _SHORT_BYTES and is_long(output):
             return None
         history = History(run.outputs, step, {})
-        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, attempt, timeout_s))
+        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, command.attempt, command.timeout_s))
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
-    given, checked = hosted.last_checked
-    return checked if verdict is given else None if verdict is None else hosted.checked(verdict)
-
-
-def _judged_at_once(run: ActiveRun, step: int, event: StepReturned) -> StepJudged | None:
-    """The output of a step with its verdict, where rules give one at once. A trace shows the `Verify` that this would save."""
-    if run.trace is not None or not run.machine.takes_verdict_with(event.call):
-        return None
-    verdict = _instant_verdict(run, step, 0, event.data, run.machine.policies.verifier_timeout_s)
-    if verdict is None:
-        run.needs_verifier = event.data
-        return None
-    return StepJudged(event.call, event.data, event.cost, _counted(run.hosted, step, verdict))
+    return None if verdict is None else hosted.checked(verdict)
 
 
 R = TypeVar("R", bound=ActiveRun)
 
-_APPENDED = AnswerKind.APPENDED
 _SHORT_BYTES = 1_000  # no output of at most so many is long
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
@@ -261,7 +246,6 @@ class Scheduler(Generic[R]):
         # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
-        self._verdicts: list[tuple[R, StepJudged | VerdictReturned]] = []  # of rules, for the next round of `advance`
         self._recorded = 0
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
@@ -291,7 +275,6 @@ class Scheduler(Generic[R]):
 
     def take(self, run_id: str, commands: Iterable[Command]) -> None:
         """Commands from outside have come for a run."""
-        self._feed_verdicts()
         run = self.runs.get(run_id)
         if run is None:
             return
@@ -311,7 +294,6 @@ class Scheduler(Generic[R]):
 
     def release(self, run: R) -> None:
         """Release one run: its work is stopped, and its log says that it waits for an owner."""
-        self._feed_verdicts()
         now = self.clock()
         try:
             self._drain(run, now)
@@ -358,9 +340,6 @@ class Scheduler(Generic[R]):
         try:
             if type(event) is StepReturned:
                 known.has_returned = True
-                if (judged := _judged_at_once(run, step, event)) is not None:
-                    self._verdicts.append((run, judged))
-                    return
             elif type(event) is VerdictReturned:
                 event = _noted(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
@@ -369,18 +348,6 @@ class Scheduler(Generic[R]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
         self._due[run] = None
-
-    def _feed_verdicts(self) -> None:
-        """Give the machines the verdicts of rules. Whatever may end a run does this first: a `StepJudged` has the cost of its step."""
-        verdicts, self._verdicts = self._verdicts, []
-        now = self.clock()
-        for run, event in verdicts:
-            if not run.is_gone:
-                try:
-                    run.machine.feed(event, now)
-                except Exception as error:  # noqa: BLE001 - an error breaks only its own run
-                    self._broke(run, error)
-                self._due[run] = None
 
     def record(self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
         """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
@@ -421,7 +388,7 @@ class Scheduler(Generic[R]):
         for (run, _), answer in zip(taken, answers, strict=True):
             if run.is_gone:
                 continue
-            if not isinstance(answer, Answer) or answer.kind is not _APPENDED:
+            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.APPENDED:
                 self.refused(run, answer)
                 continue
             try:
@@ -440,7 +407,6 @@ class Scheduler(Generic[R]):
 
     def tick(self) -> None:
         """Time has passed."""
-        self._feed_verdicts()
         now = self._seen_time()
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:  # most of them are of runs that are over
             runs = self.runs
@@ -487,13 +453,8 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def advance(self) -> None:
-        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
-
-        All runs take each stage together: their verdicts, their commits, their appends. One loop over all stages took a sixth longer.
-        """
-        while self._due or self._verdicts:
-            if self._verdicts:
-                self._feed_verdicts()
+        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most."""
+        while self._due:
             due, self._due = self._due, {}
             has_appends = False
             for run in due:
@@ -568,7 +529,7 @@ class Scheduler(Generic[R]):
                 else:
                     self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
             elif kind is Verify:
-                self._verify(run, command)  # type: ignore[arg-type]
+                self._verify(run, command, now)  # type: ignore[arg-type]
             elif kind is ShutScope:
                 breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
@@ -583,39 +544,34 @@ class Scheduler(Generic[R]):
         if event is not None:
             run.machine.feed(event, now)
 
-    def _verify(self, run: R, command: Verify) -> None:
+    def _verify(self, run: R, command: Verify, now: float) -> None:
         if not run.machine.waits_for(command.call):
             return
-        data = None if command.output is None or command.previous else command.output.data  # a long output may be in the store only
-        if data is run.needs_verifier:
-            data = run.needs_verifier = None
-        if data is None or (verdict := _instant_verdict(run, command.step, command.attempt, data, command.timeout_s)) is None:
+        verdict = _instant_verdict(run, command)
+        if verdict is None:
             self.executor.verify(run, command)
             return
         if run.trace is not None:
             run.trace.asked(command)
-        self._verdicts.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict))))
+        run.machine.feed(_noted(run, command.step, VerdictReturned(command.call, verdict)), now)
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
-    """Trace and count the verdicts of an event; see `_counted`."""
-    hosted = run.hosted
+    """Trace and count a verdict. If the verifier is unavailable, the returned event reports whether it has ever worked here."""
+    hosted, result = run.hosted, event.result
     if run.trace is not None:
         run.trace.judged(event)
-    result = None if event.result is None else _counted(hosted, step, event.result)
-    return event if result is event.result else msgspec.structs.replace(event, result=result)
-
-
-def _counted(hosted: HostedPipeline, step: int, result: VerificationResult) -> VerificationResult:
-    """Count a verdict. For a verifier that is unavailable, the returned one says whether it has ever worked here."""
+    if result is None:
+        return event
     if hosted.counter is not None:
         hosted.counter.judged(step, result)
     known = hosted.block[step % hosted.width]
     if not known.was_judged:
         known.was_judged = result.kind is not VerdictKind.FAULT
     elif result.failure is not None:
-        return replace(result, failure=msgspec.structs.replace(result.failure, has_answered=True))
-    return result
+        failure = msgspec.structs.replace(result.failure, has_answered=True)
+        return msgspec.structs.replace(event, result=replace(result, failure=failure))
+    return event
 
 
 def _nothing(*_: object) -> None:

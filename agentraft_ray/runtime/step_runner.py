@@ -92,7 +92,7 @@ class RunningStep:
         ctx: StepContext,
         timeout_s: float | None,
         host: StepHost,
-        replay: Replay | None,
+        replay: Replay,
     ) -> None:
         function: StepFunction = compiled.functions[step % compiled.plan.width]
         self.call = call
@@ -143,7 +143,7 @@ class RunningStep:
             if self.is_async or inspect.isawaitable(output):
                 self._coroutine = output
                 output = await output
-            if self._replay is not None and self._replay.effects:
+            if self._replay.effects:
                 await self.journal.check_output()
             event = self._returned(output)
         except BaseException as error:
@@ -180,7 +180,7 @@ class RunningStep:
         return self._journal
 
     def _create_journal(self) -> StepJournal:
-        function, compiled, replay = self._function, self._compiled, self._replay or Replay()
+        function, compiled, replay = self._function, self._compiled, self._replay
         root = Scope()
         if function.votes:  # the samples of a vote share the step's journal
             root = root.child(b"sample %d" % self._ctx.sample)

@@ -6,25 +6,24 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import msgspec
 import pytest
 
 from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, Verifier, VerifyInput
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
-from agentraft_ray.actors.rpc.messages import Answered, decode, encode
+from agentraft_ray.actors.rpc.messages import Answered
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted, StepJudged, StepReturned
+from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted, StepReturned
 from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.scheduler import Scheduler
-from agentraft_ray.taxonomy import Cost, VerificationResult
+from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors.hosted import TASK, Damaged
 
@@ -49,9 +48,6 @@ class Breakers:
 
     def acquire(self, command: AcquirePermit, run_id: str, now: float) -> None:
         self.asked.append(command)
-
-    def permit_now(self, scope: str, attempt_id: str, run_id: str) -> None:
-        """None is closed."""
 
     def settle(self, permit: object, outcome: str, now: float) -> None:
         self.settled.append((permit, outcome))
@@ -178,12 +174,6 @@ def test_rules_without_an_instant_verdict_are_asked_once_and_then_a_verifier() -
     assert (asked, len(judges.sent), live.state.committed) == (["Done."], 1, 0)
 
 
-def test_a_worker_cannot_send_a_verdict_with_its_output() -> None:
-    judged = StepJudged(Call(OwnerToken(1, "owner"), 1), encode_output("Done."), Cost(), VerificationResult.ok())
-    with pytest.raises(msgspec.ValidationError, match="StepJudged"):
-        decode(encode(Answered(1, judged)), Answered)
-
-
 def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: float) -> None:
     """Take in a run that the breaker refuses, and write down that it waits."""
     scheduler.adopt(run(hosted, run_id))
@@ -262,11 +252,10 @@ def store_all(scheduler: Scheduler[LiveRun]) -> None:
         store_appends(scheduler)
 
 
-def test_a_step_with_a_permit_at_once_starts_only_when_the_commit_before_it_is_stored() -> None:
+def test_step_starts_after_the_previous_commit_is_stored() -> None:
     scheduler, live, workers = with_closed_breakers(Step("a", say), Step("b", say))
     scheduler.adopt(live)
     reply_to_all(scheduler, workers)
-    assert live.machine.permits()
     assert not workers.sent
     store_all(scheduler)
     assert [one.command.step for one in workers.sent] == [1]

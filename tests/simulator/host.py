@@ -20,7 +20,6 @@ from agentraft_ray.protocol.messages import (
     Ready,
     ReleasePermit,
     RunStep,
-    StepReturned,
     Tick,
 )
 from agentraft_ray.protocol.records import CommandTaken, OwnerClaimed, RunParked, Wait, decode_record, encode_record
@@ -220,8 +219,7 @@ class Host:
         _, index, head = self.acknowledged.get(run, (0, 0, b""))
         rewound = index > 0 and (index > len(records) or fold(run, records[:index]).head != head)
         self.acknowledged[run] = (entry.token.epoch, state.index, state.head)
-        permit_now = partial(self.world.services.permit_now, state.token) if self.world.has_local_breakers else None
-        owned = self.runs[run] = OwnedRun(run, state, self.boots % 2 == 0, permit_now)
+        owned = self.runs[run] = OwnedRun(run, state, self.boots % 2 == 0)
         if rewound:
             owned.machine.now = self.now
             owned.machine.persist(RunParked.on([Wait("rewound", f" {index} records were acknowledged")], self.now))
@@ -259,9 +257,7 @@ class Host:
     def receive(self, run: str, event: AnyEvent) -> None:
         """A reply came in, perhaps to an earlier epoch of this run or of this process; the machine tells."""
         owned = self.runs.get(run)
-        if owned is not None and self.world.has_rules and isinstance(event, StepReturned) and owned.machine.takes_verdict_with(event.call):
-            event = self.io.judged_at_once(owned, event)
-        if owned is not None and self.runs.get(run) is owned:
+        if owned is not None:
             self.feed(owned, event)
 
     def _pump(self, owned: OwnedRun) -> None:

@@ -16,12 +16,9 @@ from agentraft_ray.protocol.messages import (
     ReleasePermit,
     RunStep,
     ShutScope,
-    StepJudged,
-    StepReturned,
     Verify,
 )
 from agentraft_ray.protocol.records import StepCommitted, decode_record
-from agentraft_ray.protocol.run import PermitNow
 from agentraft_ray.protocol.state import RunState
 
 if TYPE_CHECKING:
@@ -35,9 +32,9 @@ _ASK_AGAIN_S = 5.0
 class OwnedRun:
     """One run that a coordinator has claimed, for one epoch."""
 
-    def __init__(self, run: str, state: RunState, listening: bool, permit_now: PermitNow | None) -> None:
+    def __init__(self, run: str, state: RunState, listening: bool) -> None:
         self.run = run
-        self.machine = RunMachine(state, listening=listening, permit_now=permit_now)
+        self.machine = RunMachine(state, listening=listening)
         self.appending = False
         self.held: list[AnyCommand] = []  # what the log allows and a late lease forbids
         self.fed: set[str] = set()  # ids of commands that the machine has got
@@ -106,16 +103,6 @@ class CommandIO:
             self.host.drop(owned)
             return
         self.world.services.verify(self.host, owned, command, data, inputs, previous)
-
-    def judged_at_once(self, owned: OwnedRun, event: StepReturned) -> StepReturned | StepJudged:
-        """The output with the verdict of the host's own rules."""
-        attempt = next(one for one in owned.machine.attempts.values() if event.call.number in one.calls)
-        inputs = self._parent_outputs(owned, attempt.step)
-        if inputs is None:
-            return event
-        command = Verify(event.call, attempt.step, attempt.number, None, -1, "", 0.0)
-        result = self.world.services.verify_now(self.host, owned.run, command, event.data, inputs)
-        return StepJudged(event.call, event.data, event.cost, result)
 
     def _parent_outputs(self, owned: OwnedRun, step: int) -> list[bytes] | None:
         """Encoded outputs of the step's parents, from the log; None (and the run is dropped) where a failover took them."""

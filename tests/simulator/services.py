@@ -225,16 +225,6 @@ class Services:
         if not world.chance("verdict_lost"):
             world.after(world.rng.uniform(0.05, 2.0), self._judge, host, owned.run, command, judgement, data)
 
-    def verify_now(self, host: Host, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult:
-        """A first verdict that takes no time, and cannot be lost."""
-        self._asked[run, command.call] = []
-        result = self._signed(self._judgement(host, command, run, command.step, command.attempt, inputs, data, ""), data, run)
-        del self._asked[run, command.call]
-        assert result is not None
-        self.world.seen["judged at once"] += 1
-        self.world.note("judged at once", run, command.call, command.step, result.kind)
-        return result
-
     def _judgement(
         self, host: Host, command: Verify, run: str, step: int, attempt: int, inputs: Sequence[bytes], data: bytes, previous: str
     ) -> Judgement:
@@ -314,17 +304,6 @@ class Services:
     def ask_breaker(self, host: Host, owned: OwnedRun, command: AcquirePermit) -> None:
         if not self.world.chance("permit_lost"):
             self.world.after(self.world.delay(), self._acquire, host, owned.run, command)
-
-    def permit_now(self, token: OwnerToken, scope: str, attempt_id: str, run: str) -> Permit | None:
-        """See `PermitNow`."""
-        world = self.world
-        if world.breakers.state(scope, world.now) is not BreakerState.CLOSED:
-            return None
-        permit = world.breakers.acquire(scope, attempt_id, f"{token.epoch}.{token.owner}", run, world.now)
-        assert isinstance(permit, Permit)
-        world.checkers.granted(permit, world.now)
-        world.seen["permit at once"] += 1
-        return permit
 
     def _acquire(self, host: Host, run: str, command: AcquirePermit) -> None:
         world, call = self.world, command.call

@@ -50,7 +50,7 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: li
         "probe",
         "tail lost",
     }
-    expected |= {"judged at once", "stale execution", "operator resumes", "answer fenced", "answer leased", "answer moved"}
+    expected |= {"stale execution", "operator resumes", "answer fenced", "answer leased", "answer moved"}
     expected |= {f"error {name}" for name in ("BudgetExhausted", "MaxRetriesExceeded", "ApprovalDenied", "CircuitBreakerOpen")}
     expected |= {"call given back", "equal calls in parallel", "answered twice", "answered while cancelled"}
     expected |= {"effect after a rejection", "effect after a rollback", "fork after an effect"}

@@ -53,8 +53,6 @@ class World:
         self.agents = Agents(self)
         self.scenarios = draw_scenarios(self.rng)
         self.hosts = [Host(self, f"h{k}") for k in range(self.rng.randint(1, 3))]
-        self.has_local_breakers = seed % 3 == 1  # hosts know at once whether a breaker is closed
-        self.has_rules = seed % 8 == 5  # hosts judge first attempts themselves, at once
         self.healed = False
         self._tell = tell
         self._digest = hashlib.sha256()
