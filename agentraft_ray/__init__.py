@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event, EventType
     from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
-    from agentraft_ray.pipeline import AheadBy, Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, step
+    from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, Vote, step
     from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
     from agentraft_ray.taxonomy import Cost, VerificationResult
@@ -47,7 +47,7 @@ else:
             ),
             "events": "Event EventType",
             "limits": "Budget FreshCalibration Limits Price RetryPolicy",
-            "pipeline": "AheadBy Criticality Pipeline Step StepContext SyncStepContext Task step",
+            "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
             "runtime.coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
@@ -63,7 +63,6 @@ __all__ = [
     "CORRECTION_HINTS",
     "AgentRaftConfig",
     "AgentRaftError",
-    "AheadBy",
     "BreakerState",
     "Budget",
     "Checkpoint",
@@ -100,6 +99,7 @@ __all__ = [
     "Verifier",
     "VerifierUnavailable",
     "VerifyInput",
+    "Vote",
     "__version__",
     "step",
     "wrap",

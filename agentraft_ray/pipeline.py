@@ -21,7 +21,7 @@ from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["AheadBy", "Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "step"]
+__all__ = ["Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "Vote", "step"]
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -56,20 +56,29 @@ class Task:
     parent: str = field(default="", repr=False, compare=False, kw_only=True)
 
 
-@dataclass(frozen=True, slots=True)
-class AheadBy:
-    """First-to-ahead-by-k voting among samples of one step (Wald's sequential test, as in MAKER, arXiv 2511.09030).
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vote:
+    """A vote among several samples of one step. The first output that leads all others by `margin` votes wins, and is then verified.
 
-    The order of keys in a dict does not count. Samples that do not encode or raise are discarded, never repaired. Voting is confidently
-    wrong where the majority is wrong.
+    This is first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030). The order of keys in a dict does not
+    matter. Samples that raise or cannot be stored are discarded. A vote does not help if most samples make the same mistake.
+
+    Attributes:
+        margin: The lead that an output needs, and the number of samples that start concurrently.
+        max_samples: The number of samples after which an attempt without a winner fails.
+
+    Raises:
+        InvalidPipeline: `margin` is not a positive integer, or `max_samples` is less than `margin`.
     """
 
-    k: int
+    margin: int
     max_samples: int = 32
 
     def __post_init__(self) -> None:
-        if self.k < 1 or self.max_samples < self.k:
-            raise InvalidPipeline(f"AheadBy needs 1 <= k <= max_samples, not k={self.k}, max_samples={self.max_samples}")
+        if not isinstance(self.margin, int) or self.margin < 1:
+            raise InvalidPipeline(f"Vote.margin must be a positive integer, got {self.margin!r}.")
+        if not isinstance(self.max_samples, int) or self.max_samples < self.margin:
+            raise InvalidPipeline(f"Vote.max_samples must be an integer of at least margin={self.margin}, got {self.max_samples!r}.")
 
 
 class _Keyed(Protocol[*Ts, T_co]):
@@ -605,7 +614,8 @@ class Step:
     be right; else verifiers reject it.
 
     `after` names the steps it needs (default: the one listed before it; `()`: none). `max_errors` gives raises and time-outs a budget of
-    their own. `version` is the part of the fingerprint that you change when the function changes its meaning.
+    their own. `version` is the part of the fingerprint that you change when the function changes its meaning. `vote` runs several
+    samples of each attempt, and verifies the output that wins.
     """
 
     name: str
@@ -618,7 +628,7 @@ class Step:
     max_errors: int | None = None
     needs_approval: bool | Callable[[Any], Any] = False
     approve_before: bool = False
-    samples: AheadBy | None = None
+    vote: Vote | None = None
     version: str = ""
     isolate: Literal["process"] | None = None
     num_cpus: float | None = None
@@ -642,6 +652,8 @@ class Step:
                 raise InvalidPipeline(f"step {self.name!r}: {name}={value} must not be negative")
         if self.timeout_s == 0:
             raise InvalidPipeline(f"step {self.name!r}: timeout_s=0 leaves no time to run; leave it out for no time-out")
+        if self.vote is not None and not isinstance(self.vote, Vote):
+            raise InvalidPipeline(f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write vote=Vote(margin=3), for example.")
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)

@@ -58,7 +58,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     timeout_s: float | None = None
     needs_approval: bool | Literal["by_output"] = False
     approve_before: bool = False
-    ahead_by: int = 0
+    vote_margin: int = 0
     max_samples: int = 0
     version: str = ""
     output_schema: str = ""

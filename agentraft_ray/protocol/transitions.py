@@ -166,7 +166,7 @@ def _dispatch(run: Run, attempt: Attempt) -> None:
     """Send the attempt to a worker: one call, or as many samples as the vote still needs."""
     run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
     attempt.outage = None
-    if attempt.spec.ahead_by:
+    if attempt.spec.vote_margin:
         _begin_vote(run, attempt)
     else:
         _send(run, attempt, 0)
@@ -177,7 +177,7 @@ def _begin_vote(run: Run, attempt: Attempt) -> None:
         _count_votes(run, attempt)
         return
     attempt.votes, attempt.samples = {}, 0
-    _draw(run, attempt, attempt.spec.ahead_by)
+    _draw(run, attempt, attempt.spec.vote_margin)
 
 
 def _draw(run: Run, attempt: Attempt, count: int) -> None:
@@ -279,7 +279,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     spec = attempt.spec
     votes = attempt.votes or {}
     winner, lead = leader({answer: len(samples) for answer, samples in votes.items()})
-    if winner is not None and lead >= spec.ahead_by:
+    if winner is not None and lead >= spec.vote_margin:
         run.abandon_calls(attempt)
         output = votes[winner][0]
         attempt.payload = Payload(winner, len(output), output)
@@ -290,12 +290,12 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if attempt.outage is not None:
         outage.wait(run, attempt)
         return
-    wanted = min(spec.ahead_by - lead, spec.max_samples + attempt.unmade - attempt.samples)
+    wanted = min(spec.vote_margin - lead, spec.max_samples + attempt.unmade - attempt.samples)
     if wanted > 0:
         _draw(run, attempt, wanted)
         return
     why, traceback = attempt.spoilt
-    message = f"{attempt.samples} samples, no output was {spec.ahead_by} ahead" + (f"; the last one to fail: {why}" if why else "")
+    message = f"{attempt.samples} samples, no output was {spec.vote_margin} ahead" + (f"; the last one to fail: {why}" if why else "")
     fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
 
 

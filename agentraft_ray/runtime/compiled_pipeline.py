@@ -111,7 +111,7 @@ class CompiledPipeline:
         """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
         pairs = zip(self.pipeline.block, self.output_types, strict=True)
         return tuple(
-            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.samples is not None)
+            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.vote is not None)
             for step, output in pairs
         )
 
@@ -202,8 +202,8 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.timeout_s,
                 "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
                 step.approve_before,
-                step.samples.k if step.samples else 0,
-                step.samples.max_samples if step.samples else 0,
+                step.vote.margin if step.vote else 0,
+                step.vote.max_samples if step.vote else 0,
                 step.version,
                 output.schema,
             )

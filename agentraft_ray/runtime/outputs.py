@@ -304,7 +304,7 @@ def _flaws_of(misfit: Misfit) -> tuple[str, ...]:
 def output_types(pipeline: Pipeline) -> list[OutputType]:
     """The output of each step of a pipeline's block, found out once for each pipeline."""
     if pipeline.output_types is None:
-        pipeline.output_types = [OutputType(step.fn, step.name, votes=step.samples is not None) for step in pipeline.block]
+        pipeline.output_types = [OutputType(step.fn, step.name, votes=step.vote is not None) for step in pipeline.block]
     return cast("list[OutputType]", pipeline.output_types)
 
 

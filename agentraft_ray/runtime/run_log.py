@@ -389,8 +389,8 @@ _NAME_CHARS_MAX = 100
 # How users call what the plan names otherwise, and what follows from the rest.
 _OPTIONS = {
     "parents": "after",
-    "ahead_by": "samples",
-    "max_samples": "samples",
+    "vote_margin": "vote",
+    "max_samples": "vote",
     "output_schema": "the type of its output",
     "name": "",
 }

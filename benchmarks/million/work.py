@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray import (
-    AheadBy,
     Cost,
     Criticality,
     ErrorType,
@@ -27,6 +26,7 @@ from agentraft_ray import (
     VerificationResult,
     Verifier,
     VerifyInput,
+    Vote,
 )
 from agentraft_ray.verifier import QuorumVerifier
 
@@ -194,7 +194,7 @@ def _pipeline(discs: int, k: int) -> Pipeline:
         pegs = start(discs) if number == 1 else ctx.outputs[f"{MOVE}[{number - 2}]"]["pegs"]
         return _answer(rates_in(**ctx.task.inputs), ctx, number, pegs)
 
-    step = Step(MOVE, move, goal="Make the next move", criticality=Criticality.LOW, samples=AheadBy(k, SAMPLES_MAX))
+    step = Step(MOVE, move, goal="Make the next move", criticality=Criticality.LOW, vote=Vote(margin=k, max_samples=SAMPLES_MAX))
     return Pipeline.repeat(step, moves_of(discs), name=f"hanoi{discs}")
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import AheadBy, Budget, RetryPolicy, RulesVerifier, Step, Task
+from agentraft_ray import Budget, RetryPolicy, RulesVerifier, Step, Task, Vote
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -141,7 +141,7 @@ async def test_samples_vote_and_the_winner_is_committed(cluster: LocalCluster) -
         return "It is blue." if ctx.sample != 1 else "It is red."
 
     client = await cluster.client()
-    result = await client.run(client.host([Step("vote", vote, samples=AheadBy(2))]), "run")
+    result = await client.run(client.host([Step("vote", vote, vote=Vote(margin=2))]), "run")
     assert result.output == "It is blue."
     assert cluster.tally.count("vote") == 4
     await cluster.check("run")

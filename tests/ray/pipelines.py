@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from agentraft_ray import AheadBy, Pipeline, Step, StepContext, SyncStepContext, Task, VerificationResult, Verifier, VerifyInput
+from agentraft_ray import Pipeline, Step, StepContext, SyncStepContext, Task, VerificationResult, Verifier, VerifyInput, Vote
 
 
 class Execution(NamedTuple):
@@ -102,7 +102,7 @@ async def vote(ctx: StepContext) -> str:
     return "yes" if ctx.sample != 1 else "no"
 
 
-VOTING = Pipeline([Step("vote", vote, samples=AheadBy(2))], name="voting")
+VOTING = Pipeline([Step("vote", vote, vote=Vote(margin=2))], name="voting")
 
 
 # --- placement and isolation ------------------------------------------------------------------------------------------------------

@@ -63,7 +63,7 @@ class Agents:
         log = self.world.checkers.logs[run]
         people = ("question",) if log.plan.policies.on_undecided == "ask" else ()
         others = ("run",) if self.have_children and "." not in run else ()  # children start no runs
-        kinds = ("call",) if log.spec(command.step).ahead_by else ("call", "call", "effect", *people, *others)
+        kinds = ("call",) if log.spec(command.step).vote_margin else ("call", "call", "effect", *people, *others)
         acts = []
         for place in range(rng.choice((0, 1, 2, 4))):
             kind, keyed = rng.choice(kinds), rng.random() < 0.5
@@ -145,7 +145,7 @@ class Agent:
     def _check_replay(self, entries: list[tuple[bytes, int]], own_paths: set[bytes]) -> None:
         journal = self.world.checkers.logs[self.run].journal(self.command.step)
         expected = journal.outermost()
-        if self.command.sample or self.world.checkers.logs[self.run].spec(self.command.step).ahead_by:  # other samples record meanwhile
+        if self.command.sample or self.world.checkers.logs[self.run].spec(self.command.step).vote_margin:  # other samples record meanwhile
             entries, expected = ([one for one in found if one[0] in own_paths] for found in (entries, expected))
         if entries != expected:
             positions = [[position for _, position in found] for found in (entries, expected)]

@@ -71,7 +71,7 @@ def _in_another_order(rng: Random, steps: list[StepSpec]) -> list[StepSpec]:
 
 
 def _draw_step(rng: Random, name: str, parents: tuple[int, ...]) -> StepSpec:
-    ahead_by = rng.choice((0, 0, 0, 0, 0, 1, 2))
+    vote_margin = rng.choice((0, 0, 0, 0, 0, 1, 2))
     return StepSpec(
         name,
         parents,
@@ -81,8 +81,8 @@ def _draw_step(rng: Random, name: str, parents: tuple[int, ...]) -> StepSpec:
         timeout_s=rng.choice((None, 4.0, 12.0)),
         needs_approval=_draw_approval(rng),
         approve_before=rng.random() < 0.08,
-        ahead_by=ahead_by,
-        max_samples=ahead_by * 4,
+        vote_margin=vote_margin,
+        max_samples=vote_margin * 4,
     )
 
 

@@ -210,7 +210,7 @@ def waits_for_a_verifier() -> ScriptedRun:
 
 
 def votes() -> ScriptedRun:
-    run = ScriptedRun(only=StepSpec("only", (), ahead_by=2, max_samples=6))
+    run = ScriptedRun(only=StepSpec("only", (), vote_margin=2, max_samples=6))
     return run.returns("a").returns("b").raises("malformed").returns("a").returns("a").passes()
 
 

@@ -16,7 +16,6 @@ import pytest
 
 from agentraft_ray import (
     AgentRaftError,
-    AheadBy,
     Budget,
     Coordinator,
     Cost,
@@ -31,6 +30,7 @@ from agentraft_ray import (
     Task,
     VerificationResult,
     VerifyInput,
+    Vote,
     wrap,
 )
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
@@ -521,7 +521,7 @@ async def test_voting_step_can_call_but_has_no_effects() -> None:
         await ctx.call(desk.fetch, "x", name="fetch")
         return str(await ctx.once("pay", desk.pay, 5))
 
-    result = await Desk().run(Step("agent", agent, samples=AheadBy(1)), max_retries=0)
+    result = await Desk().run(Step("agent", agent, vote=Vote(margin=1)), max_retries=0)
     assert "so it cannot perform the effect 'pay'" in (result.error or ""), result
     assert 5 not in desk.used
 

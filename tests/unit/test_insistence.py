@@ -26,7 +26,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.errors import OutputUndecided
-from agentraft_ray.pipeline import AheadBy
+from agentraft_ray.pipeline import Vote
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import (
     AllOf,
@@ -62,7 +62,7 @@ def dates(verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx:
         attempts.append(ctx.attempt)
         return answer(ctx)
 
-    step = Step("date", date, samples=options.pop("samples", None))
+    step = Step("date", date, vote=options.pop("vote", None))
     pipeline = Pipeline([step, Step("letter", lambda ctx: f"See you on {ctx.outputs['date']}.")])
     return wrap(pipeline, verifier=verifier, store="memory", limits=QUICK, **{"max_retries": 5, **options}), attempts
 
@@ -94,7 +94,7 @@ async def test_a_step_that_comes_back_to_a_rejected_output_insists_too() -> None
 
 
 async def test_a_vote_that_comes_out_alike_insists() -> None:
-    coordinator, attempts = dates(editor(), samples=AheadBy(2))
+    coordinator, attempts = dates(editor(), vote=Vote(margin=2))
     assert (await coordinator.run(Task("t", id="r"))).waiting_for == (ASKS,)
     assert attempts == [0, 0, 1, 1]
 

@@ -162,7 +162,7 @@ SDK = {
     "step",
     "wrap",
 }
-OURS = {"AheadBy", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle", "SyncStepContext"}
+OURS = {"Vote", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle", "SyncStepContext"}
 
 
 class Import(NamedTuple):

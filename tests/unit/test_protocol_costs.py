@@ -93,7 +93,7 @@ def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_
 
 
 def test_samples_of_unknown_price_are_charged_what_was_reserved_for_each() -> None:
-    run = unpriced(vote=StepSpec("vote", (), ahead_by=3, max_samples=9), last=None)
+    run = unpriced(vote=StepSpec("vote", (), vote_margin=3, max_samples=9), last=None)
     for _ in range(3):
         returns_unpriced(run)
     assert_charged(run.passes(), 3.0)
@@ -157,7 +157,7 @@ def test_what_is_reserved_for_a_lost_worker_stays_charged() -> None:
 
 
 def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> None:
-    vote = StepSpec("vote", (), ahead_by=2, max_samples=6)
+    vote = StepSpec("vote", (), vote_margin=2, max_samples=6)
     run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), vote=vote, last=None)
     late = run._next(RunStep).call
     run.returns("a", tokens=3).feed(StepRaised(late, FailureCause.TIMED_OUT, "it did not return", Cost(1)))
@@ -171,7 +171,7 @@ def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> Non
 
 @pytest.mark.parametrize("cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT])
 def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(cause: FailureCause) -> None:
-    run = ScriptedRun(policies(tokens=100, reserve=(10, 0.0, 0.0)), first=StepSpec("first", (), ahead_by=3, max_samples=9))
+    run = ScriptedRun(policies(tokens=100, reserve=(10, 0.0, 0.0)), first=StepSpec("first", (), vote_margin=3, max_samples=9))
     run.feed(StepRaised(run._next(RunStep).call, cause, "it broke for good", Cost(4), final=True))
     assert run.machine.state.finished is not None
     assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
@@ -229,7 +229,7 @@ def test_rollbacks_stay_within_their_limit_when_two_steps_accuse_at_once() -> No
 
 
 def test_samples_of_one_attempt_lose_their_workers_each_for_itself() -> None:
-    run = ScriptedRun(only=StepSpec("only", (), ahead_by=5, max_samples=9))
+    run = ScriptedRun(only=StepSpec("only", (), vote_margin=5, max_samples=9))
     calls = [one.call for one in run.open]  # type: ignore[union-attr]
     for call in calls:
         run.feed(WorkerLost(call))

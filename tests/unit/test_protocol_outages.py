@@ -142,7 +142,7 @@ def test_the_budget_stands_still_while_a_run_waits_for_the_world() -> None:
 
 
 def test_a_vote_continues_with_the_samples_that_it_has() -> None:
-    run = ScriptedRun(only=StepSpec("only", (), ahead_by=2, max_samples=2)).returns("one")
+    run = ScriptedRun(only=StepSpec("only", (), vote_margin=2, max_samples=2)).returns("one")
     finds_away(run)
     assert run.machine.attempts[0].phase is Phase.AWAY
     waits_out(run)
@@ -179,7 +179,7 @@ def test_a_rejection_of_the_probe_of_an_open_breaker_costs_no_retry() -> None:
 
 
 def test_a_vote_does_not_burn_its_samples_within_a_second_of_an_outage() -> None:
-    run = ScriptedRun(only=StepSpec("only", (), ahead_by=1, max_samples=3))
+    run = ScriptedRun(only=StepSpec("only", (), vote_margin=1, max_samples=3))
     began = run.now
     finds_away(run, BROKEN_OFF)
     waits_out(run)

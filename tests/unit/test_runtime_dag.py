@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 import pydantic
+import pytest
 
 from agentraft_ray import (
-    AheadBy,
     ErrorType,
     EventType,
     InMemoryCheckpointStore,
@@ -25,8 +25,10 @@ from agentraft_ray import (
     VerificationResult,
     Verifier,
     VerifyInput,
+    Vote,
     wrap,
 )
+from agentraft_ray.errors import InvalidPipeline
 
 QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
 
@@ -207,7 +209,7 @@ async def test_samples_vote_and_the_winner_is_verified_and_committed_once() -> N
         return answers[ctx.sample]
 
     verifier = MockVerifier(fn=lambda request: judged.append(request.output))
-    result = await run([Step("vote", answer, samples=AheadBy(2))], verifier=verifier)
+    result = await run([Step("vote", answer, vote=Vote(margin=2))], verifier=verifier)
     assert result.output == "right"
     assert judged == ["right"]
     assert result.steps[0].attempts == 1
@@ -219,14 +221,14 @@ async def test_samples_that_raise_or_do_not_encode_are_discarded() -> None:
             raise ValueError
         return {1, 2} if ctx.sample == 1 else "fine"
 
-    assert (await run([Step("vote", answer, samples=AheadBy(2, max_samples=8))])).output == "fine"
+    assert (await run([Step("vote", answer, vote=Vote(margin=2, max_samples=8))])).output == "fine"
 
 
 async def test_samples_that_never_agree_fail_the_attempt() -> None:
     async def answer(ctx: StepContext) -> int:
         return ctx.sample
 
-    result = await run([Step("vote", answer, samples=AheadBy(2, max_samples=6), max_retries=0)])
+    result = await run([Step("vote", answer, vote=Vote(margin=2, max_samples=6), max_retries=0)])
     assert "6 samples" in (result.error or "")
 
 
@@ -405,3 +407,14 @@ async def test_rollbacks_of_a_run_are_bounded() -> None:
     result = await run([Step("first", lambda ctx: next(count)), Step("second", lambda ctx: next(count))], verifier=Furious())
     assert not result.success
     assert "MaxRetriesExceeded" in (result.error or "")
+
+
+@pytest.mark.parametrize("options", [{"margin": 0}, {"margin": 1.5}, {"margin": 3, "max_samples": 2}])
+def test_invalid_vote_is_rejected(options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidPipeline, match=r"Vote\.\w+ must be"):
+        Vote(**options)
+
+
+def test_vote_must_be_a_vote() -> None:
+    with pytest.raises(InvalidPipeline, match="vote must be a Vote, got 3"):
+        Step("move", lambda ctx: 1, vote=3)  # type: ignore[arg-type]

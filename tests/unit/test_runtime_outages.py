@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Any
 
 from agentraft_ray import Budget, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, VerifyInput, wrap
-from agentraft_ray.pipeline import AheadBy
+from agentraft_ray.pipeline import Vote
 from agentraft_ray.verifier import CallableVerifier
 
 
@@ -58,7 +58,7 @@ async def test_an_outage_in_one_branch_leaves_the_other_alone_and_its_budget_too
 
 async def test_outage_does_not_use_attempts_of_voting_steps() -> None:
     provider = Provider(away_s=1.0)
-    steps = [Step(name, provider, samples=AheadBy(2)) for name in ("one", "two", "three")]
+    steps = [Step(name, provider, vote=Vote(margin=2)) for name in ("one", "two", "three")]
     async with wrap(Pipeline(steps), verifier=RulesVerifier(), store="memory", budget=Budget(attempts=6)) as coordinator:
         result = await coordinator.run(Task("t"))
     assert result.status == "succeeded", result.error

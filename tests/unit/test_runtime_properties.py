@@ -12,7 +12,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray import (
-    AheadBy,
     Budget,
     Coordinator,
     ErrorType,
@@ -27,6 +26,7 @@ from agentraft_ray import (
     VerificationResult,
     Verifier,
     VerifyInput,
+    Vote,
     wrap,
 )
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -149,14 +149,14 @@ class Moody(Verifier):
         return await self.verify(request) if self._random.random() < 0.7 else None
 
 
-@given(graphs(), st.integers(0, 2**32), st.booleans(), st.sampled_from([None, AheadBy(2, 6)]))
+@given(graphs(), st.integers(0, 2**32), st.booleans(), st.sampled_from([None, Vote(margin=2, max_samples=6)]))
 @settings(max_examples=40)
 def test_whatever_the_verdicts_a_run_ends_or_waits_and_its_log_folds(
-    graph: list[tuple[int, ...]], seed: int, back: bool, samples: AheadBy | None
+    graph: list[tuple[int, ...]], seed: int, back: bool, vote: Vote | None
 ) -> None:
     async def scene() -> None:
         store = InMemoryCheckpointStore()
-        steps = [replace(step, samples=samples) for step in pipeline(graph, Counter()).steps]
+        steps = [replace(step, vote=vote) for step in pipeline(graph, Counter()).steps]
         coordinator = wrap(
             Pipeline(steps), store=store, verifier=Moody(seed, len(graph)), max_retries=3, rollback_on_exhaustion=back, limits=QUICK
         )

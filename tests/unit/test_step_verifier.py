@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import (
-    AheadBy,
     Budget,
     Cost,
     Criticality,
@@ -26,6 +25,7 @@ from agentraft_ray import (
     TieredVerifier,
     VerificationResult,
     VerifyInput,
+    Vote,
     wrap,
 )
 from agentraft_ray.client import Client
@@ -102,7 +102,7 @@ async def test_neither_can_pass_what_the_other_one_cannot_judge() -> None:
 async def test_a_panel_tiers_votes_budgets_and_repeats_know_the_step_verifier() -> None:
     model = Model(says())
     tiers = TieredVerifier(l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model))
-    voted = Step("letter", Writer(), samples=AheadBy(2), verifier=wants("thanks"), criticality=Criticality.HIGH)
+    voted = Step("letter", Writer(), vote=Vote(margin=2), verifier=wants("thanks"), criticality=Criticality.HIGH)
     async with wrap(Pipeline.repeat(voted, 2, "many"), verifier=tiers, budget=Budget(tokens=10_000), store="memory") as coordinator:
         result = await coordinator.run(Task("Write"))
     assert result.success, result.error

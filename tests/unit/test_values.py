@@ -27,7 +27,7 @@ import numpy as np
 import pydantic
 import pytest
 
-from agentraft_ray import AheadBy, ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, Vote, wrap
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 from agentraft_ray.runtime.outputs import OutputType
@@ -537,7 +537,7 @@ def test_an_instance_of_a_class_that_the_step_does_not_name_is_plain_data_and_th
 
 async def test_votes_are_equal_whatever_the_order_of_their_keys() -> None:
     samples = iter([{"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}, {"lines": [{(1, 2): 2, "a": 1}], "sum": 3}])
-    voting = Step("read", lambda ctx: next(samples), samples=AheadBy(2))
+    voting = Step("read", lambda ctx: next(samples), vote=Vote(margin=2))
     result = await wrap(Pipeline([voting]), store="memory").run(Task("t"))
     assert result.output == {"sum": 3, "lines": [{"a": 1, (1, 2): 2}]}
 
@@ -546,7 +546,7 @@ async def test_a_vote_without_a_winner_says_why_the_last_sample_failed() -> None
     def read(ctx: StepContext) -> str:
         raise OSError("no such host")
 
-    voting = Step("read", read, samples=AheadBy(2, max_samples=3))
+    voting = Step("read", read, vote=Vote(margin=2, max_samples=3))
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
     assert "no output was 2 ahead; the last one to fail: OSError: no such host" in result.failed_step.error
@@ -557,7 +557,7 @@ async def test_a_vote_that_does_not_fit_is_no_vote() -> None:
     def count(ctx: StepContext) -> int:
         return 3 if ctx.sample % 2 else "three"  # type: ignore[return-value]
 
-    result = await wrap(Pipeline([Step("count", count, samples=AheadBy(2, max_samples=9))])).run(Task("t"))
+    result = await wrap(Pipeline([Step("count", count, vote=Vote(margin=2, max_samples=9))])).run(Task("t"))
     assert result.output == 3
     with pytest.raises(OutputNotEncodable, match="expected int"):
         declaring(int, votes=True).encode("three")
