@@ -27,6 +27,7 @@ if TYPE_CHECKING:
         VerifierUnavailable,
     )
     from agentraft_ray.events import Event, EventType
+    from agentraft_ray.guard import Guard, GuardTrace
     from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
     from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, Vote, step
     from agentraft_ray.result import RunResult, StepRun
@@ -46,6 +47,7 @@ else:
                 "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded NonRetryableError VerifierUnavailable"
             ),
             "events": "Event EventType",
+            "guard": "Guard GuardTrace",
             "limits": "Budget FreshCalibration Limits Price RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
@@ -76,6 +78,8 @@ __all__ = [
     "Event",
     "EventType",
     "FreshCalibration",
+    "Guard",
+    "GuardTrace",
     "InMemoryCheckpointStore",
     "LLMVerifier",
     "Limits",

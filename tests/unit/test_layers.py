@@ -44,7 +44,7 @@ _LEAVES = frozenset(
         "outages",
     }
 )
-_RUNTIME = _LEAVES | {"protocol", "providers", "verifier", "checkpoint", "breaker", "config", "events", "result", "telemetry"}
+_RUNTIME = _LEAVES | {"protocol", "providers", "verifier", "guard", "checkpoint", "breaker", "config", "events", "result", "telemetry"}
 _TOP = _RUNTIME | {"runtime"}
 LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
@@ -65,6 +65,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "providers": _LEAVES,
     "verifier": _LEAVES | {"providers"},
     "checkpoint": _LEAVES | {"protocol", "events"},
+    "guard": _LEAVES | {"verifier"},
     "breaker": _LEAVES,
     "events": _LEAVES | {"protocol"},
     "result": _LEAVES | {"protocol", "events", "checkpoint"},
@@ -162,7 +163,19 @@ SDK = {
     "step",
     "wrap",
 }
-OURS = {"Vote", "Budget", "Cost", "FreshCalibration", "Limits", "NonRetryableError", "Price", "RunHandle", "SyncStepContext"}
+OURS = {
+    "Budget",
+    "Cost",
+    "FreshCalibration",
+    "Guard",
+    "GuardTrace",
+    "Limits",
+    "NonRetryableError",
+    "Price",
+    "RunHandle",
+    "SyncStepContext",
+    "Vote",
+}
 
 
 class Import(NamedTuple):

@@ -1,0 +1,90 @@
+"""Describes a function, a tool name, or a tool object of an agent framework, without importing that framework."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from agentraft_ray.errors import InvalidConfig
+
+__all__ = ["ToolInfo", "bind_arguments", "describe_tool", "function_of", "name_of", "schema_defaults"]
+
+_NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")  # OpenAI Agents, Strands, LangChain and PydanticAI, functions
+_FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")
+
+
+@dataclass(frozen=True, slots=True)
+class ToolInfo:
+    """A tool as a guard knows it.
+
+    Attributes:
+        name: The name under which a model calls the tool.
+        parameters: The names of its parameters, or None if they are unknown or it accepts any keyword.
+        defaults: The default values of its parameters.
+    """
+
+    name: str
+    parameters: frozenset[str] | None = None
+    defaults: Mapping[str, Any] = field(default_factory=dict)
+
+
+def name_of(tool: object) -> str | None:
+    """Return the name of a tool, or None if it has none."""
+    if isinstance(tool, str):
+        return tool
+    return next((name for attribute in _NAME_ATTRIBUTES if isinstance(name := getattr(tool, attribute, None), str)), None)
+
+
+def function_of(tool: object) -> Callable[..., Any] | None:
+    """Return the Python function of a tool, or None if it has none."""
+    if inspect.isroutine(tool) or inspect.isclass(tool):
+        return tool
+    inner = () if name_of(tool) is None else (getattr(tool, attribute, None) for attribute in _FUNCTION_ATTRIBUTES)
+    return next((function for function in (*inner, tool) if callable(function)), None)
+
+
+def describe_tool(tool: object) -> ToolInfo:
+    """Return the description of a tool. Raises InvalidConfig if it has no name."""
+    name = name_of(tool)
+    if not name or name == "<lambda>":
+        raise InvalidConfig(f"a guarded tool must be a named function, a tool or the name of a tool, got {tool!r:.100}.")
+    signature = _signature(function_of(tool))
+    if signature is None:
+        return ToolInfo(name)
+    parameters = signature.parameters.values()
+    is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
+    defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
+    for key, default in list(defaults.items()):
+        if type(default).__name__ == "FieldInfo":  # `amount: int = Field(...)`
+            del defaults[key]
+            if not default.is_required() and default.default_factory is None:
+                defaults[key] = default.default
+    return ToolInfo(name, None if is_open else frozenset(signature.parameters), defaults)
+
+
+def schema_defaults(schema: object) -> dict[str, Any]:
+    """Return the default values in the JSON Schema of a tool's arguments."""
+    properties = schema.get("properties", {}) if isinstance(schema, Mapping) else {}
+    return {name: one["default"] for name, one in properties.items() if isinstance(one, Mapping) and "default" in one}
+
+
+def bind_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of a call by parameter name, including defaults. Raises TypeError if the function does not accept them."""
+    signature = _signature(function)
+    if signature is None:
+        return {"args": args, **kwargs} if args else dict(kwargs)
+    bound = signature.bind_partial(*args, **kwargs)
+    bound.apply_defaults()
+    arguments: dict[str, Any] = {}
+    for name, value in bound.arguments.items():
+        arguments |= value if signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
+    return arguments
+
+
+def _signature(function: Callable[..., Any] | None) -> inspect.Signature | None:
+    try:
+        return None if function is None else inspect.signature(function)
+    except (TypeError, ValueError):  # some built-in functions have none
+        return None
