@@ -21,8 +21,8 @@ import msgspec
 
 from agentraft_ray import errors
 from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.checkpoint.base import check_document
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer

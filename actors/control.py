@@ -16,8 +16,9 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.actors.rpc.lines import LineServer
+from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
+from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.telemetry.logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
@@ -165,6 +166,8 @@ class ControlledActor:
     `observing` = encoded `Observing`, None to observe nothing.
     """
 
+    authority: CertificateAuthority  # of the deployment; set by the Ray actor that holds this object
+
     def __init__(self, observing: bytes | None = None) -> None:
         self.incarnation = secrets.token_hex(8)
         self._born_at = time.monotonic()
@@ -173,7 +176,7 @@ class ControlledActor:
         self._work_loop: asyncio.AbstractEventLoop | None = None
         self._observer = None if observing is None else Observer(observing, self._shown)
         self._heartbeats = 0
-        self._lines: LineServer | None = None
+        self._listener: Listener | None = None
         try:
             self._heartbeat(asyncio.get_running_loop())
         except RuntimeError:  # not made inside a loop: the first work call brings one
@@ -190,12 +193,14 @@ class ControlledActor:
         if loop is not self._work_loop:
             self._heartbeat(loop)
 
-    async def listen(self, elsewhere: bool) -> bytes:
-        """The `Address` of a line to this actor; `elsewhere`: for a process on another machine."""
+    async def listen(self, public_key: bytes) -> bytes:
+        """Return this actor's encoded `Address`. A caller on another machine passes its public key, and receives a certificate for it."""
         self.at_work()
-        if self._lines is None:
-            self._lines = LineServer(self)
-        return encode(await self._lines.elsewhere(_own_address(), self.incarnation) if elsewhere else await self._lines.here())
+        if self._listener is None:
+            self._listener = Listener(self, self.incarnation)
+        if not public_key:
+            return encode(await self._listener.local_address())
+        return encode(self._listener.remote_address(_own_address(), self.authority, public_key))
 
     def on_work_loop(self, call: Callable[[], object]) -> None:
         """Schedule `call` on the work loop, from any thread; does nothing if there is no work loop yet."""

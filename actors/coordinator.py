@@ -22,7 +22,6 @@ from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, Admissions, Pen
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines, load_at_workers
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import (
     EventNotification,
     Loaded,
@@ -34,6 +33,7 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
     outcome_of,
 )
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.server import Subscriptions

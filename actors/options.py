@@ -15,6 +15,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray.actors.rpc.names import NAMESPACE
+from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.import_paths import import_object
 
@@ -32,7 +33,9 @@ def facade(actor_class: type[Any], *, has_own_loop: bool) -> type[Any]:
         self.own_loop = EventLoopThread("agentraft work") if has_own_loop else None
         if self.own_loop is not None:
             self.own_loop.call(_lower_priority)
-        self.actor = actor_class(*joined(half, other), observing=observing)
+        authority, *args = joined(half, other)
+        self.actor = actor_class(*args, observing=observing)
+        self.actor.authority = authority
 
     public = [name for name, _ in inspect.getmembers(actor_class, inspect.iscoroutinefunction) if not name.startswith("_")]
     methods = {"__init__": init, "__module__": actor_class.__module__, **{name: _forwarding(name) for name in public}}
@@ -110,6 +113,7 @@ def create(
     role: str,
     name: str,
     args: tuple[Any, ...],
+    authority: CertificateAuthority,
     *,
     num_cpus: float = 0.0,
     num_gpus: float = 0.0,
@@ -142,4 +146,4 @@ def create(
         options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node_id, soft=False)
     if detached:
         options["lifetime"] = "detached"
-    return _remote(role).options(**options).remote(*split(args), observing=observing)
+    return _remote(role).options(**options).remote(*split((authority, *args)), observing=observing)

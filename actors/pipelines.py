@@ -10,9 +10,9 @@ from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from agentraft_ray.actors.definitions import load_compiled
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Loaded, decode
 from agentraft_ray.actors.rpc.names import group_of
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable

@@ -14,8 +14,8 @@ from agentraft_ray.actors.breaker.client import ClusterGuard
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LongPollActor, OpenStore, Request
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import Peer
 from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, Score, Scored, VerdictRequest, decode, encode
+from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.pool import AnyRequest, Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings

@@ -17,8 +17,8 @@ import msgspec
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, LongPollActor, OpenStore, Request
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import Answered, Reply, Returning, StepRequest, StepWaits, decode, encode
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore

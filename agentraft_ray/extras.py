@@ -13,10 +13,10 @@ __all__ = ["EXTRAS", "describe_missing", "importing_extra", "install_command", "
 _GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
-    "cluster": ("ray", "uvloop"),
+    "cluster": ("ray", "uvloop", "cryptography"),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
-    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),
+    "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles", "cryptography"),
     "anthropic": ("anthropic",),
     "bedrock": ("boto3",),
     "google": ("google.genai",),

@@ -22,7 +22,6 @@ import uvloop
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     UNKNOWN_DEFINITION,
@@ -41,6 +40,7 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
     result_of,
 )
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.server import process_of
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher

@@ -23,8 +23,9 @@ from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.control import Observing, RayMeter
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import EngineState, Pong, decode, encode
+from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.actors.supervisor import ChildSpec, Supervisor, SupervisorEvent
 from agentraft_ray.actors.verifier import VerifierSettings
 from agentraft_ray.actors.vllm import VLLMSettings
@@ -75,6 +76,7 @@ class RayActorFactory:
 
     def __init__(self) -> None:
         self.places: dict[str, Placement] = {}
+        self._authority = CertificateAuthority.generate()
         self._handles: dict[str, Any] = {}
         self._peers: dict[str, ray_calls.RayPeer] = {}
         self._first: asyncio.Future[None] | None = None
@@ -128,7 +130,8 @@ class RayActorFactory:
     async def _make(self, spec: ChildSpec) -> None:
         place = self.places[spec.name]
         demands: dict[str, Any] = {"num_cpus": place.num_cpus, "num_gpus": place.num_gpus, "resources": place.resources}
-        create = partial(options.create, place.role, spec.name, place.args(), **demands, node_id=place.node_id, observing=place.observing)
+        args = (place.role, spec.name, place.args(), self._authority)
+        create = partial(options.create, *args, **demands, node_id=place.node_id, observing=place.observing)
         self._handles[spec.name] = await asyncio.to_thread(ray_calls.start, spec.name, create)
 
     def without_place(self) -> dict[str, str]:

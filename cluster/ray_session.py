@@ -23,8 +23,8 @@ from ray.exceptions import RayError
 
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import decode
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Step

@@ -23,8 +23,8 @@ from agentraft_ray.actors.breaker.messages import (
     ScopeWord,
     Settled,
 )
-from agentraft_ray.actors.rpc.lines import Peer
 from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Permit, ScopedBreakers, ScopeStatus, provider_policy
 from agentraft_ray.errors import AgentRaftError

@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
-from agentraft_ray.actors.rpc.lines import Peer, PeerLost
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,
@@ -29,6 +28,7 @@ from agentraft_ray.actors.rpc.messages import (
     decode,
     encode,
 )
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.messages import StepRaised, VerdictReturned

@@ -13,9 +13,9 @@ from typing import Any
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from agentraft_ray.actors.rpc.lines import Line, LineAddress, LinePeer, Peer, PeerLost, connect
-from agentraft_ray.actors.rpc.messages import decode
+from agentraft_ray.actors.rpc.connection import SocketPeer
 from agentraft_ray.actors.rpc.names import NAMESPACE
+from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "is_dead", "ray_peer", "start", "stop"]
@@ -37,10 +37,10 @@ _OVER_RAY = frozenset(
         "stats",
     }
 )
-"""For calls about a process, and those that must reach one whose work loop is blocked. All else goes over a line."""
+"""Calls about the process itself, and calls that must reach a process whose work loop is blocked. All others use the connection."""
 
 
-class RayPeer(LinePeer):
+class RayPeer(SocketPeer):
     """A named actor. It is looked up at the first call, and again after it was lost: what has the name by then is asked."""
 
     def __init__(self, name: str) -> None:
@@ -50,17 +50,10 @@ class RayPeer(LinePeer):
     def __repr__(self) -> str:
         return f"RayPeer({self.name!r})"
 
-    async def _connect(self) -> Line:
-        try:
-            address: LineAddress = decode(await self._ask_process("listen", False), LineAddress)
-            if not address.is_here:
-                address = decode(await self._ask_process("listen", True), LineAddress)
-            return await connect(self.name, address, lambda: self._ask_process("ping"))
-        except (OSError, TimeoutError) as error:
-            self._handle = None
-            raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None
+    def _forget_process(self) -> None:
+        self._handle = None
 
-    async def _ask_process(self, method: str, *args: Any) -> Any:
+    async def _call_control(self, method: str, *args: Any) -> Any:
         handle = self._handle
         if handle is None:
             handle = self._handle = await asyncio.to_thread(find, self.name)

@@ -6,8 +6,8 @@ from typing import Any
 
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings, ProbeRequest, ProbeRequests, Report, ScopeOutcomes, Settled
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.identity import OwnerToken

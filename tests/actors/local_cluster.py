@@ -26,8 +26,8 @@ from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettin
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.hosting import LongPollActor
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import RunSubmission, encode
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.actors.rpc import ray_calls
-from agentraft_ray.actors.rpc.lines import PeerLost
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.supervisor import ChildSpec
 from agentraft_ray.cluster.deployment import NameTaken, Placement, RayActorFactory
 

@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     Loaded,
@@ -26,6 +25,7 @@ from agentraft_ray.actors.rpc.messages import (
     decode,
     encode,
 )
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster.client import CoordinatorClient, Subscription
 from agentraft_ray.cluster.coordinator import ClusterCoordinator

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import EngineState, Pong, Returning, Score, Scored, decode, encode
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.verifier import ClusterEngines
 from agentraft_ray.actors.vllm import VLLMSettings, VLLMVerifierActor
 from agentraft_ray.cluster.deployment import EngineActors, wanted_in

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,
@@ -25,6 +24,7 @@ from agentraft_ray.actors.rpc.messages import (
     decode,
     encode,
 )
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.messages import Call, RunStep, StepRaised, StepReturned

@@ -325,7 +325,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("faults", nargs="*", metavar="FAULT", help=f"(default: all) {'; '.join(FAULTS)}")
     parser.add_argument("--set", nargs="*", default=[], metavar="NAME=VALUE", help="settings of the cluster, such as verifiers=2")
-    parser.add_argument("--tls", action="store_true", help="Ray and the actors encrypt what they say")
+    parser.add_argument("--tls", action="store_true", help="enable Ray's own TLS; connections between actors always use TLS")
     options = parser.parse_args()
     if why := missing():
         parser.error(why)

@@ -101,27 +101,27 @@ def check(mapping: Mapping, struck_at: float, what: str) -> None:
     print(f"\n{what}: runs went on after {first:.2f} to {last:.2f} s; {len(ran) - len(committed)} steps ran that were not committed")
 
 
-def lines_to(pid: int) -> int:
+def connections_to(pid: int) -> int:
     """How many connections a process has accepted on its unix socket."""
     sockets = [line.split() for line in Path("/proc/net/unix").read_text().splitlines()]
-    return sum(words[5] == "03" and "/agentraft-lines-" in words[-1] and f"/{pid}-" in words[-1] for words in sockets)
+    return sum(words[5] == "03" and "/agentraft-sockets-" in words[-1] and f"/{pid}-" in words[-1] for words in sockets)
 
 
-def test_new_pipelines_open_no_more_lines_to_a_worker(hardy: Cluster) -> None:
+def test_new_pipelines_reuse_worker_connections(hardy: Cluster) -> None:
     for retries in range(10):
-        assert all(one.success for one in hardy.map(QUICKSTART, [Task("lines")], max_retries=retries))
-    assert 1 <= lines_to(pid_of(hardy, "worker//0")) <= hardy.coordinators
+        assert all(one.success for one in hardy.map(QUICKSTART, [Task("connections")], max_retries=retries))
+    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= hardy.coordinators
 
 
-def test_a_takeover_needs_no_line_to_a_worker(hardy: Cluster) -> None:
-    """A blocked worker accepts no line, but must get this call. It is repeated every second while a coordinator is away."""
+def test_takeover_needs_no_worker_connection(hardy: Cluster) -> None:
+    """A blocked worker accepts no connection, but must get this call. It is repeated every second while a coordinator is away."""
     pid = pid_of(hardy, "worker//0")
 
     async def disown() -> int:
         await RayPeer(f"{hardy.name}/worker//0").call("disown", "nobody", "")
-        return lines_to(pid)
+        return connections_to(pid)
 
-    before = lines_to(pid)
+    before = connections_to(pid)
     assert asyncio.run(disown()) == before
 
 

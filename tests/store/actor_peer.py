@@ -8,8 +8,8 @@ from collections import Counter
 from typing import Any
 
 from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, StoreSpec
-from agentraft_ray.actors.rpc.lines import PeerLost
 from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.actors.rpc.peer import PeerLost
 
 CONTROL = {"ping", "drain", "stats", "renew_lease", "release_lease", "revoke_lease"}
 

@@ -1,0 +1,278 @@
+"""The client side of direct connections between actors. A message on one costs a tenth of the CPU of a Ray call.
+
+Ray starts the processes, finds them by name, and supplies their addresses (`ControlledActor.listen`). On one machine, a connection is a
+Unix socket that only its owner can open. Between machines, it is TCP with mutual TLS.
+
+A broken connection means a lost peer: messages are never sent another way. A lost machine closes no connections, so a silent connection to
+another machine checks through Ray whether its peer is busy or gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from agentraft_ray.actors.rpc import tcp
+from agentraft_ray.actors.rpc.frames import VERSION, Address, FrameProtocol
+from agentraft_ray.actors.rpc.messages import Pong, decode, encode
+from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.actors.rpc.tls import PrivateKey, server_name
+from agentraft_ray.errors import AgentRaftError
+
+__all__ = ["Connection", "SocketPeer"]
+
+Ping = Callable[[], Awaitable[bytes]]
+"""A health check that does not use the connection. Returns an encoded `Pong`, or raises as `Peer.call` does."""
+
+_CONNECT_TIMEOUT_S = 5.0
+_HANDSHAKE_TIMEOUT_S = 600.0  # the handshake needs the peer's work loop, which steps may block for minutes
+_USER_TIMEOUT_MS = 30_000  # TCP closes a connection whose peer has acknowledged nothing for this long
+_QUIET_S = 3.0  # silence after which the peer is pinged; a healthy peer sends something every 2 s
+
+_GONE = "its process is gone"
+_RESULT = tuple[int, Any, str]
+
+
+class Connection(FrameProtocol):
+    """The caller's end of a connection to the actor `name`. Call `open` first."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        self.name = name
+        self.incarnation = ""  # of a peer on another machine
+        self.is_lost = False
+        self._ping: Ping | None = None
+        self._watch: asyncio.Task[None] | None = None
+        self._calls: dict[int, asyncio.Future[Any]] = {}
+        self._last_call_id = 0
+        self._frames_received = 0
+        self._reason = ""  # why this end closed the connection
+        self._finalizer: AsyncGenerator[None, None] | None = None
+
+    async def open(self, address: Address, key: PrivateKey | None = None, ping: Ping | None = None) -> None:
+        """Connect to the actor.
+
+        Args:
+            address: The actor's address.
+            key: The key of the certificate in the address. Required for another machine.
+            ping: Checks a silent peer on another machine.
+
+        Raises:
+            OSError: Nothing listens at the address, or the TLS handshake failed.
+            PeerLost: The peer is gone, or uses another version of the wire format.
+        """
+        if address.version != VERSION:
+            raise PeerLost(
+                f"the wire format of actor {self.name} must be version {VERSION}, got {address.version}. Run one release everywhere.",
+                peer=self.name,
+            )
+        if address.path:
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                await asyncio.get_running_loop().create_unix_connection(lambda: self, address.path)
+        else:
+            assert key is not None
+            self.incarnation, self._ping = address.incarnation, ping
+            await self._open_tls(address, key)
+        self._finalizer = _close_with_loop(self)
+        await anext(self._finalizer)
+
+    async def _open_tls(self, address: Address, key: PrivateKey) -> None:
+        """Connect with TLS. A busy peer is waited for, as it is in a call."""
+        context = key.context(address.certificate, address.trusted, is_server=False)
+        sock = await _connect_tcp(address)
+        handshake = asyncio.ensure_future(
+            asyncio.get_running_loop().create_connection(
+                lambda: self, sock=sock, ssl=context, server_hostname=server_name(self.incarnation),
+                ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S,
+            )
+        )  # fmt: skip
+        watch = asyncio.ensure_future(self._raise_when_peer_is_gone())
+        try:
+            await asyncio.wait([handshake, watch], return_when=asyncio.FIRST_COMPLETED)
+            await (handshake if handshake.done() else watch)
+        except BaseException:
+            self.close()  # this task may have been cancelled just after the handshake
+            raise
+        finally:
+            handshake.cancel()
+            watch.cancel()
+
+    def call(self, method: str, args: tuple[Any, ...]) -> asyncio.Future[Any]:
+        """Call a method. The future raises PeerLost if the connection breaks, and AgentRaftError if the method raises."""
+        result: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        if self.is_lost:
+            result.set_exception(self._lost_error())
+            return result
+        call_id = self._last_call_id = self._last_call_id + 1
+        self.send(encode((call_id, method, args)))
+        self._calls[call_id] = result
+        if self._ping is not None and (self._watch is None or self._watch.done()):
+            self._watch = asyncio.ensure_future(self._watch_silence())
+        return result
+
+    def close(self) -> None:
+        """Close the connection. Open calls fail with PeerLost."""
+        if self.transport is not None:
+            self.abort("it was closed")
+
+    def abort(self, reason: str) -> None:
+        """Close the connection. Open calls fail with this reason."""
+        if not self.is_lost:
+            self._reason = reason
+            self.transport.abort()
+            self.connection_lost(None)
+
+    def frame_received(self, frame: bytes) -> None:
+        self._frames_received += 1
+        try:
+            call_id, value, error = decode(frame, _RESULT)
+        except msgspec.MsgspecError:
+            self.abort("a frame is not the result of a call")
+            return
+        result = self._calls.pop(call_id, None)
+        if result is None or result.done():
+            return
+        if error:
+            result.set_exception(AgentRaftError(f"actor {self.name} failed: {error}"))
+        else:
+            result.set_result(value)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_lost = True
+        if self._watch is not None:
+            self._watch.cancel()
+        calls, self._calls = self._calls, {}
+        for result in calls.values():
+            if not result.done():
+                result.set_exception(self._lost_error())
+
+    def _lost_error(self) -> PeerLost:
+        reason = f" ({self._reason})" if self._reason else ""
+        return PeerLost(f"the connection to actor {self.name} is broken{reason}", peer=self.name)
+
+    def _is_waiting(self) -> bool:
+        """Return True if the peer owes this end a message."""
+        return not all(result.done() for result in self._calls.values())
+
+    async def _watch_silence(self) -> None:
+        """Check a silent peer. TCP alone waits too long for a peer that is gone, and gives up on a peer that is too busy to read."""
+        while self._is_waiting():
+            received, lag_s = self._frames_received, 0.0
+            await asyncio.sleep(_QUIET_S)
+            if self._frames_received == received and self._is_waiting():
+                pong = await self._check_peer()
+                if pong is not None:
+                    lag_s = pong.lag_s
+                elif self._frames_received == received:  # otherwise the connection has recovered
+                    self.abort(_GONE)
+                    return
+            if not self.transport.is_closing():
+                tcp.set_user_timeout(self.transport.get_extra_info("socket"), 0 if lag_s > _QUIET_S else _USER_TIMEOUT_MS)
+
+    async def _raise_when_peer_is_gone(self) -> None:
+        while True:
+            await asyncio.sleep(_QUIET_S)
+            if self._ping is not None and await self._check_peer() is None:
+                raise PeerLost(f"no connection to actor {self.name}: {_GONE}", peer=self.name)
+
+    async def _check_peer(self) -> Pong | None:
+        """Ping the peer. Return None if its process is gone or was restarted."""
+        assert self._ping is not None
+        try:
+            pong: Pong = decode(await self._ping(), Pong)
+        except AgentRaftError:
+            return None
+        return pong if pong.incarnation == self.incarnation else None
+
+
+async def _connect_tcp(address: Address) -> socket.socket:
+    sock = socket.socket(tcp.family_of(address.host))
+    try:
+        sock.setblocking(False)
+        tcp.configure(sock)
+        tcp.set_user_timeout(sock, _USER_TIMEOUT_MS)
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            await asyncio.get_running_loop().sock_connect(sock, (address.host, address.port))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
+
+
+async def _close_with_loop(connection: Connection) -> AsyncGenerator[None, None]:
+    """Close a connection when its event loop ends, which finalizes all asynchronous generators."""
+    try:
+        yield
+    finally:
+        connection.close()
+        await asyncio.sleep(0)  # the transport closes in the next iteration of the loop
+
+
+class SocketPeer(ABC):
+    """An actor that is called over one connection per event loop.
+
+    Args:
+        name: The actor's name.
+        control_methods: The methods that are called through `_call_control` instead.
+    """
+
+    def __init__(self, name: str, control_methods: frozenset[str]) -> None:
+        self.name = name
+        self._control_methods = control_methods
+        self._connections: dict[asyncio.AbstractEventLoop, asyncio.Future[Connection]] = {}
+
+    async def call(self, method: str, *args: Any) -> Any:
+        """Call a method and return its result. Raises PeerLost if the actor is gone, and AgentRaftError if the method raises."""
+        if method not in self._control_methods:
+            return await (await self._connection()).call(method, args)
+        result = await self._call_control(method, *args)
+        if method == "ping":  # after a restart on another machine, an idle connection to the lost one still looks open
+            connection = _if_open(self._connections.get(asyncio.get_running_loop()))
+            if connection is not None and connection.incarnation not in {"", decode(result, Pong).incarnation}:
+                connection.abort(_GONE)
+        return result
+
+    async def _connection(self) -> Connection:
+        """Return the connection of the running event loop. Opens a new one if there is none, or if it is broken."""
+        loop = asyncio.get_running_loop()
+        connecting = self._connections.get(loop)
+        if connecting is None or (connecting.done() and _if_open(connecting) is None):
+            self._connections = {other: future for other, future in self._connections.items() if not other.is_closed()}
+            connecting = self._connections[loop] = loop.create_task(self._open(Connection(self.name)))
+            connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may have given up
+        return connecting.result() if connecting.done() else await asyncio.shield(connecting)
+
+    async def _open(self, connection: Connection) -> Connection:
+        """Request the actor's address and connect to it. Raises PeerLost."""
+        key = None
+        try:
+            address: Address = decode(await self._call_control("listen", b""), Address)
+            if not address.is_local:
+                key = PrivateKey()
+                address = decode(await self._call_control("listen", key.public_key), Address)
+            await connection.open(address, key, lambda: self._call_control("ping"))
+        except OSError as error:
+            self._forget_process()
+            raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None
+        return connection
+
+    @abstractmethod
+    async def _call_control(self, method: str, *args: Any) -> Any:
+        """Call a method without a connection. Raises as `call` does."""
+
+    @abstractmethod
+    def _forget_process(self) -> None:
+        """Look the actor up by its name again before the next call."""
+
+
+def _if_open(connecting: asyncio.Future[Connection] | None) -> Connection | None:
+    """Return the connection if it was opened and is not lost."""
+    if connecting is None or not connecting.done() or connecting.cancelled() or connecting.exception() is not None:
+        return None
+    connection = connecting.result()
+    return None if connection.is_lost else connection

@@ -1,0 +1,35 @@
+"""TCP options that detect a lost machine. An option that the platform lacks is skipped; health checks through Ray still detect the loss."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+
+__all__ = ["configure", "family_of", "set_user_timeout"]
+
+_KEEPALIVE_S = 5
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    """Return the address family of an IP address or host name."""
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+def configure(sock: socket.socket) -> None:
+    """Send small messages immediately, and probe an idle connection."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    _set_option(sock, "TCP_NODELAY", 1)
+    for name in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL"):  # TCP_KEEPALIVE is the macOS name of TCP_KEEPIDLE
+        _set_option(sock, name, _KEEPALIVE_S)
+
+
+def set_user_timeout(sock: socket.socket, timeout_ms: int) -> None:
+    """Close the connection when the peer accepts no data for `timeout_ms`. 0 selects the system's default. Linux only."""
+    _set_option(sock, "TCP_USER_TIMEOUT", timeout_ms)
+
+
+def _set_option(sock: socket.socket, name: str, value: int) -> None:
+    option = getattr(socket, name, None)
+    if option is not None:
+        with contextlib.suppress(OSError):  # the kernel lacks the option, or the peer has already closed the connection
+            sock.setsockopt(socket.IPPROTO_TCP, option, value)
