@@ -24,9 +24,9 @@ from agentraft_ray.protocol.records import AttemptFailed, CallRecorded, Record, 
 from agentraft_ray.protocol.state import fold
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
+from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
-from tests.simulator.replay.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.replay.programs import THEMES, Faults, draw_program
 from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
 from tests.simulator.tally import Violation
@@ -210,7 +210,7 @@ class Process:
         self.world = world
         self.is_alive = True
         self.has_crashed = False
-        self.loop = VirtualLoop(world.clock)
+        self.loop = VirtualLoop(world.clock, self._on_exception)
         self.child = Pipeline([Step("work", self._child_step, timeout_s=STEP_TIMEOUT_S)], "child")
         self._store = _Store(self)
         self.is_draining = False
@@ -219,12 +219,11 @@ class Process:
     def run(self) -> bool:
         """Run until the process ends. Return True if the run has succeeded."""
         overdue = partial(self.world.fail, "every run finishes", "it neither finishes nor reports a wait")
-        self.loop.set_exception_handler(self._on_exception)
         self.loop.call_later(_MAX_ELAPSED_S - self.world.clock.elapsed_s, overdue)
         main = self.loop.create_task(self._main())
         main.add_done_callback(lambda _: self.stop())
         try:
-            self.loop.run_forever()
+            self.world.clock.run()
             return main.done() and not self.has_crashed and main.result()
         finally:
             self.stop()
@@ -235,7 +234,7 @@ class Process:
         if self.is_alive:
             self.is_alive = False
             self._store.table = LogTable(self.world.clock)
-            self.loop.stop()
+            self.world.clock.stop()
 
     def maybe_interrupt(self) -> None:
         """Crash, shut down or cancel the run at random."""
@@ -349,6 +348,5 @@ class Process:
     def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
         self.loop.create_task(work)
 
-    def _on_exception(self, _: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if "handle" in context:  # other reports come from the garbage collector
-            self.world.fail("no callback raises", f"{context['message']}: {context.get('exception')!r}")
+    def _on_exception(self, error: BaseException) -> None:
+        self.world.fail("no callback raises", repr(error))
