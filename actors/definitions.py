@@ -21,7 +21,7 @@ from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.definitions import Definition, step_modules
+from agentraft_ray.runtime.definitions import Definition, step_modules, with_redact_path
 from agentraft_ray.runtime.import_paths import import_object, path_of
 from agentraft_ray.values.annotations import with_types
 from agentraft_ray.verifier.base import Verifier
@@ -160,7 +160,10 @@ def definition_of(pipeline: Pipeline | str, verifier: Verifier | str | None, set
         carried["pipeline"] = found
     if verifier is not None and not verifier_path:
         carried["verifier"] = verifier
-    return Definition(pipeline_path, verifier_path, settings, _pickled(carried, found.name) if carried else b"")
+    encodable = with_redact_path(settings, modules)
+    if encodable is None:
+        carried["redact"], encodable = settings.redact, replace(settings, redact=None)
+    return Definition(pipeline_path, verifier_path, encodable, _pickled(carried, found.name) if carried else b"")
 
 
 def load_compiled(data: bytes) -> CompiledPipeline:
@@ -177,7 +180,8 @@ def load_compiled(data: bytes) -> CompiledPipeline:
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
-    return replace(compile_pipeline(pipeline, verifier, definition.settings), definition=data)
+    settings = replace(definition.settings, redact=carried["redact"]) if "redact" in carried else definition.settings
+    return replace(compile_pipeline(pipeline, verifier, settings), definition=data)
 
 
 def _check_kind(found: object, kind: type, name: object) -> None:

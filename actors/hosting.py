@@ -27,6 +27,7 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.runtime.step_runner import Job, TaskPool
+from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
 from agentraft_ray.telemetry.tracing import tracing
@@ -217,6 +218,11 @@ class LoggedOutputs:
     def data(self, step: int) -> bytes:
         """The encoded bytes of a committed output. Raises LogCorrupted, StoreUnavailable."""
         return self._read().data(step)
+
+    @property
+    def calls(self) -> CallReader:
+        """The reader of the run's calls."""
+        return CallReader(self._runs.store, self._runs.cipher, self._run_id)
 
     def task(self) -> TaskRecord:
         """The task of the run."""
@@ -467,9 +473,12 @@ class LongPollActor(ControlledActor):
 
     async def _read(self, read: Callable[[], T]) -> T:
         """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
+        return await self._in_time(asyncio.to_thread(read))
+
+    async def _in_time(self, read: Awaitable[T]) -> T:
         try:
             async with asyncio.timeout(READ_S_MAX):
-                return await asyncio.to_thread(read)
+                return await read
         except TimeoutError:
             raise StoreUnavailable(f"the store has not answered this process for {READ_S_MAX:g} s") from None
 

@@ -31,6 +31,7 @@ from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.telemetry import semantics
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
 from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
@@ -184,7 +185,8 @@ class VerifierActor(LongPollActor):
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
-        make = partial(_input, ask, compiled, outputs, task, near, data, running.spending)  # type: ignore[arg-type]
+        calls = await self._in_time(outputs.calls.trace(command.trace)) if command.trace else ()
+        make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
             return await verdict_about(compiled, command.step, make, previous, checked, is_suspect=is_suspect)
@@ -269,6 +271,7 @@ def _input(
     task: TaskRecord,
     near: Mapping[int, bytes],
     data: bytes,
+    calls: Sequence[TracedCall],
     spending: Spending,
 ) -> VerifyInput:
     step = ask.command.step
@@ -280,6 +283,7 @@ def _input(
         attempt=ask.command.attempt,
         deadline_s=ask.command.timeout_s,
         spending=spending,
+        calls=calls,
     )
 
 

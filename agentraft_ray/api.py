@@ -33,6 +33,7 @@ from agentraft_ray.runtime.observers import EventHook, Mirror
 from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.step_threads import StepThreads
+from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.prices import checked_prices
 from agentraft_ray.verifier.rules import RulesVerifier
@@ -86,6 +87,7 @@ def wrap(
     keep_rejected: bool = False,
     on_undecided: OnUndecided | None = None,
     encryption_key: bytes | str | None = None,
+    redact: Redact | str | None = None,
     limits: Limits | None = None,
     cluster: ClusterPort | None = None,
 ) -> Coordinator:
@@ -121,6 +123,8 @@ def wrap(
         on_undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
             reject: "ask" a person (default), or "fail" at once; approving it later resumes the run.
         encryption_key: 32 bytes (or base64); records and blobs are then encrypted with AES-GCM.
+        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the arguments of a call before they are
+            recorded. The call itself receives the real arguments. If the function raises, all arguments of that call are masked.
         limits: every bound that can be changed; without them and `config`, AGENTRAFT_RETENTION_S says for how many seconds finished
             runs stay in the store (7 days).
         cluster: run there (an `agentraft_ray.cluster.Cluster`) instead of in this process; it has its own store and key.
@@ -153,6 +157,7 @@ def wrap(
         keep_rejected=keep_rejected,
         on_undecided=on_undecided,
         prices=checked_prices(prices),
+        redact=redact,
     )
     hook = on_event or given.on_event
     if cluster is not None:

@@ -117,6 +117,9 @@ class AttemptHost(Protocol):
     def journal(self) -> Journal:
         """The journal of the attempt."""
 
+    def note_cost(self, cost: Cost) -> None:
+        """Attribute usage to the call that is running."""
+
 
 @dataclass
 class _BaseContext:
@@ -170,6 +173,8 @@ class _BaseContext:
         """Charge the tokens and dollars of `cost`, like `spend`. Both methods are thread-safe."""
         with _spending:
             self.cost = self.cost + Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+        if self.host is not None:
+            self.host.note_cost(cost)
 
 
 @dataclass
@@ -207,6 +212,7 @@ class StepContext(_BaseContext):
         name: str | None = None,
         key: str | None = None,
         on_outage: OnOutage = "wait",
+        kind: Literal["tool", "model"] = "tool",
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -220,6 +226,7 @@ class StepContext(_BaseContext):
         name: str | None = None,
         key: str | None = None,
         on_outage: OnOutage = "wait",
+        kind: Literal["tool", "model"] = "tool",
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -233,6 +240,7 @@ class StepContext(_BaseContext):
         name: str | None = None,
         key: str | None = None,
         on_outage: OnOutage = "wait",
+        kind: Literal["tool", "model"] = "tool",
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -246,6 +254,7 @@ class StepContext(_BaseContext):
         name: str | None = None,
         key: str | None = None,
         on_outage: OnOutage = "wait",
+        kind: Literal["tool", "model"] = "tool",
     ) -> Coroutine[Any, Any, T]: ...
     def call(  # type: ignore[misc]  # mypy cannot match `*Ts` in the overloads with `Any`
         self,
@@ -258,6 +267,7 @@ class StepContext(_BaseContext):
         name: str | None = None,
         key: str | None = None,
         on_outage: OnOutage = "wait",
+        kind: Literal["tool", "model"] = "tool",
         **unknown: Never,
     ) -> Any:
         """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already recorded.
@@ -276,6 +286,8 @@ class StepContext(_BaseContext):
             key: Distinguishes equal calls whose order can vary.
             on_outage: With "wait", `fn` runs again after a refused connection or HTTP 429, 503 or 529. With "raise", such an error is
                 recorded and raised like any other.
+            kind: Pass "model" if a model generates the result, so that verifiers do not treat it as a source. A call that spends tokens
+                or contains a model call is never a source either.
 
         Returns:
             The result of `fn`.
@@ -289,7 +301,9 @@ class StepContext(_BaseContext):
         _reject_keywords("call", unknown)
         if self.host is None:  # a step that is called by hand, as in its tests
             return _by_hand(partial(fn, **kwargs or {}), args)
-        return self.host.journal.call(fn, args, kwargs or {}, verify=verify, timeout_s=timeout_s, name=name, key=key, on_outage=on_outage)
+        return self.host.journal.call(
+            fn, args, kwargs or {}, verify=verify, timeout_s=timeout_s, name=name, key=key, on_outage=on_outage, kind=kind
+        )
 
     @overload
     def once(
@@ -469,6 +483,7 @@ if TYPE_CHECKING:
             name: str | None = None,
             key: str | None = None,
             on_outage: OnOutage = "wait",
+            kind: Literal["tool", "model"] = "tool",
         ) -> T: ...
         @overload
         def call(
@@ -482,6 +497,7 @@ if TYPE_CHECKING:
             name: str | None = None,
             key: str | None = None,
             on_outage: OnOutage = "wait",
+            kind: Literal["tool", "model"] = "tool",
         ) -> T: ...
         @overload
         def call(
@@ -495,6 +511,7 @@ if TYPE_CHECKING:
             name: str | None = None,
             key: str | None = None,
             on_outage: OnOutage = "wait",
+            kind: Literal["tool", "model"] = "tool",
         ) -> T: ...
         @overload
         def call(
@@ -508,6 +525,7 @@ if TYPE_CHECKING:
             name: str | None = None,
             key: str | None = None,
             on_outage: OnOutage = "wait",
+            kind: Literal["tool", "model"] = "tool",
         ) -> T: ...
         def call(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
 

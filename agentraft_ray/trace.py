@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["CallStatus", "TraceKind", "TracedCall"]
+__all__ = ["CallStatus", "Redact", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
+
+Redact = Callable[[str, dict[str, Any]], Mapping[str, Any]]
+"""A function that takes the name of a call and a copy of its arguments, and returns the arguments to record."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -50,10 +50,10 @@ def described(error: BaseException, max_chars: int = DESCRIPTION_CHARS_MAX) -> s
     return _cut(_plain("; caused by ".join(parts)), max_chars)
 
 
-def brief(problem: BaseException) -> str:
+def brief(problem: BaseException, max_chars: int = _BRIEF_CHARS_MAX) -> str:
     """Class and message of an exception in one bounded line."""
     text = " ".join(str(problem).split())
-    return f"{type(problem).__name__}: {text}"[:_BRIEF_CHARS_MAX] if text else type(problem).__name__
+    return f"{type(problem).__name__}: {text}"[:max_chars] if text else type(problem).__name__
 
 
 def text_of(error: BaseException) -> str:

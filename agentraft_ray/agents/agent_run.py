@@ -7,7 +7,7 @@ never digested, so a timestamp in the instructions does not invalidate the journ
     while ...:
         turn = run.next_turn()
         hint = await turn.hint()                        # append it to the conversation, permanently
-        response = await turn.model(name, request)      # `request` returns plain data and charges its cost
+        response = await turn.model(name, request, view)  # `request` returns plain data and charges its cost
         if await turn.approve(0, "refund", arguments):
             result = await turn.tool(0, "refund", arguments, call_tool)
 """
@@ -24,6 +24,7 @@ from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
+from agentraft_ray.agents.transcript import ModelView, Transcript, tool_trace
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.identity import digest_of_parts
@@ -112,6 +113,7 @@ class AgentRun:
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
+        self.transcript = Transcript(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
         self._tool_lock = ToolLock()
@@ -171,7 +173,7 @@ class AgentRun:
         """Return the name and the description of a tool call that is an effect."""
         effect_id = self._effect_id(tool, arguments, scope.path if tool in self._shared.repeatable else b"")
         effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT)
-        return label(f"{tool} {as_json(arguments)}"), effect
+        return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
         """Return the `CallSpec.state` of a call that starts now and may change the run's state."""
@@ -219,13 +221,15 @@ class Turn:
         run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
         return str(text)
 
-    async def model(self, name: str, request: Callable[[], Awaitable[T]], *, waits_for_outage: bool = True) -> T:
+    async def model(self, name: str, request: Callable[[], Awaitable[T]], view: ModelView, *, waits_for_outage: bool = True) -> T:
         """Return the model's response, from the journal or from `request`.
 
         `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage, unless
         `waits_for_outage` is false because the agent has a fallback. Other exceptions are recorded and then propagate with their own type.
+        `view` describes the call for the trace.
         """
-        spec = CallSpec(name=label(name), fn=_as_async(request), waits_for_outage=waits_for_outage)
+        trace = self._run.transcript.model_trace(label(name), view)
+        spec = CallSpec(name=trace.name, fn=_as_async(request), waits_for_outage=waits_for_outage, trace=trace)
         try:
             response: T = await self._invoke(self._scope.child(b"model"), spec)
         except BaseException:
@@ -253,6 +257,7 @@ class Turn:
         is_effect: bool = False,
         is_sub_agent: bool = False,
         uses_state: bool = True,
+        view: Callable[[T], Any] | None = None,
         passthrough: tuple[type[BaseException], ...] = (),
     ) -> T | str:
         """Return the result of a tool call, from the journal or from `call`.
@@ -265,6 +270,7 @@ class Turn:
             is_effect: Whether to treat the call as an effect although it was not passed to `approve` or listed in `effects`.
             is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
             uses_state: Whether the tool can reach the run's state. If not, no state is recorded with its result.
+            view: Converts the result of `call` to the value that the model sees; see `TraceSpec.result`.
             passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
 
         Returns:
@@ -286,7 +292,8 @@ class Turn:
 
         async with run.exclusive():
             state = run.track_state() if uses_state else None
-            spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state)
+            trace = tool_trace(label(tool), arguments, view, is_effect=effect is not None)
+            spec = CallSpec(name=name, fn=call_in_run, arguments=digest, passthrough=passthrough, state=state, trace=trace)
             result: T | str = await self._invoke(scope, spec, effect)
         return result
 

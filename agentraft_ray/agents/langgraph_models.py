@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
+import itertools
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, convert_to_messages
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage, convert_to_messages
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.prompt_values import PromptValue
 
@@ -21,6 +22,7 @@ from agentraft_ray.agents.agent_run import label
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.langgraph_run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents.langgraph_values import fingerprint
+from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 from agentraft_ray.runtime.journal.call import CallSpec
 
 __all__ = ["generate", "stream"]
@@ -79,17 +81,50 @@ async def _call(
         frame.inner_models.append(name)
     checked = functools.partial(_checked, frame, model, request)
     if not is_async and has_event_loop():  # only the enclosing node can record it
-        return await checked()
+        return (await checked())[0]
+
+    responses: list[AIMessage] = []
 
     async def work() -> bytes:
-        return run.encode(await checked(), f"model {name!r}")
+        result, responses[:] = await checked()
+        return run.encode(result, f"model {name!r}")
 
     # Calls that a node makes concurrently arrive in any order, so their content tells them apart.
     scope = run.journal.scope.child(b"model", name.encode(), *(_identity(frame, messages) for messages in conversations))
-    return run.codec.decode(await run.call(scope, CallSpec(name=label(name), fn=work, waits_for_outage=run.on_outage == "wait")))
+    instructions = [text_of(one.content) for messages in conversations for one in itertools.takewhile(_is_system, messages)]
+    view = ModelView(instructions, _latest_first(frame, conversations), lambda _: _response_of(responses))
+    trace = run.model_trace(label(name), view)
+    return run.codec.decode(
+        await run.call(scope, CallSpec(name=trace.name, fn=work, waits_for_outage=run.on_outage == "wait", trace=trace))
+    )
 
 
-async def _checked(frame: Frame, model: BaseChatModel, request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]]) -> Any:
+def _is_system(message: BaseMessage) -> bool:
+    return isinstance(message, SystemMessage)
+
+
+def _latest_first(frame: Frame, conversations: Sequence[Conversation]) -> Iterator[Message]:
+    """Yield the messages of a request, including hints, but without the system messages at its start."""
+    for messages in reversed(conversations):
+        start = sum(1 for _ in itertools.takewhile(_is_system, messages))
+        if new_hints := _with_hints(frame, messages)[1] if frame.run.hints else None:
+            yield "user", "\n\n".join(new_hints.values())
+        for index in range(len(messages) - 1, start - 1, -1):
+            message = messages[index]
+            if isinstance(message, AIMessage):
+                yield "assistant", ""
+            elif not isinstance(message, ToolMessage):
+                yield "system" if _is_system(message) else "user", text_of(message.content)
+
+
+def _response_of(responses: Sequence[AIMessage]) -> Response:
+    calls = [(call["name"] or "", call["args"]) for one in responses for call in (*one.tool_calls, *one.invalid_tool_calls)]
+    return "\n".join(text_of(response.content) for response in responses), calls
+
+
+async def _checked(
+    frame: Frame, model: BaseChatModel, request: Callable[[], Awaitable[tuple[Any, list[AIMessage]]]]
+) -> tuple[Any, list[AIMessage]]:
     """Make a request and charge it. Raises AgentUnfinished if a response was cut off."""
     inner_models: list[str] = []
     try:
@@ -100,12 +135,12 @@ async def _checked(frame: Frame, model: BaseChatModel, request: Callable[[], Awa
             _charge_failure(model, error)
         raise
     if inner_models:  # a model that delegates to other models, which were charged and checked
-        return result
+        return result, responses
     for response in responses:
         _charge(model, response.usage_metadata or {}, response.response_metadata)
     for response in responses:
         _check_complete(model, response.response_metadata)
-    return result
+    return result, responses
 
 
 def _identity(frame: Frame, messages: Conversation) -> bytes:

@@ -17,11 +17,13 @@ from typing import Any, Literal, NoReturn, TypeVar
 from agentraft_ray.agents.adapter import running_step
 from agentraft_ray.agents.agent_run import AgentRun, as_json, unwrap_failure
 from agentraft_ray.agents.langgraph_values import GraphCodec
+from agentraft_ray.agents.transcript import ModelView
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputNotEncodable
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.runtime.journal.bridges import run_blocking
 from agentraft_ray.runtime.journal.call import CallSpec
 from agentraft_ray.runtime.journal.effects import EffectSpec
+from agentraft_ray.runtime.journal.recording import TraceSpec
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 
 __all__ = ["Frame", "GraphRun", "Original", "call_key", "current_frame", "has_event_loop", "note_started", "resolved", "setting"]
@@ -49,6 +51,8 @@ class GraphRun:
         self.effects = effects
         self.on_outage = on_outage
         self.is_serial = is_serial
+        self._scope = self.journal.scope
+        self._was_generated = self._scope.is_generated
         self._running: set[Scope] = set()  # the calls that may be changing the context
 
     async def call(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
@@ -65,6 +69,12 @@ class GraphRun:
         if is_final:
             self.fail(error)
         raise error  # outside the handler, so that its own cause and context stay intact
+
+    def model_trace(self, name: str, view: ModelView) -> TraceSpec:
+        """See `Transcript.model_trace`. A replay skips finished nodes, so only their records tell whether they have called a model."""
+        transcript = self.agent.transcript
+        transcript.has_begun |= self._scope.is_generated and not self._was_generated
+        return transcript.model_trace(name, view)
 
     def _watching_context(self, scope: Scope, work: Original) -> Original:
         """Return `work` with a check that the context does not change while calls that a node started concurrently overlap."""

@@ -21,8 +21,10 @@ from agentraft_ray.agents.agent_run import LOST_RESULT, label
 from agentraft_ray.agents.langgraph_interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
 from agentraft_ray.agents.langgraph_values import fingerprint, has_generated_id, stable_id
+from agentraft_ray.agents.transcript import text_of, tool_trace
 from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.runtime.journal.call import CallSpec
+from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 
 __all__ = ["dispatch_tool_call", "run_tool"]
@@ -32,8 +34,12 @@ class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
     """Carries a result that cannot be recorded to the node that called the tool. The node's own output is recorded instead."""
 
 
-class _ToolReportedError(Exception):
+class _ToolReportedError(ToolReport):
     """An effect returned an error message, so the model may try it again. The argument is the message's content."""
+
+    def text(self) -> str:
+        """See `ToolReport.text`."""
+        return text_of(self.args[0])
 
 
 async def dispatch_tool_call(
@@ -69,12 +75,15 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
     scope = run.journal.scope.child(b"tool", tool.name.encode(), fingerprint(arguments))
 
     async def attempt(config: RunnableConfig) -> Any:
+        shown: list[Any] = []
+
         async def work() -> Any:
             with inner.entered(), invalid_answers_escaping():
                 result = await resolved(invoke(tool_input, **{**options, "config": config}))
+            shown[:] = [_result_view(result)]
             return _encode(frame, tool.name, result, is_effect=is_effect)
 
-        return await _journal(frame, scope.child(b"run"), tool.name, arguments, work, is_effect=is_effect)
+        return await _journal(frame, scope.child(b"run"), tool.name, arguments, work, lambda _: shown[0], is_effect=is_effect)
 
     try:
         recorded = await with_interrupts(frame, scope, options.get("config") or ensure_config(), attempt)
@@ -88,11 +97,28 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
     return _readdressed(result, call_id) if is_effect and call_id is not None else result
 
 
-async def _journal(frame: Frame, scope: Scope, tool: str, arguments: Any, work: Original, *, is_effect: bool) -> Any:
+async def _journal(frame: Frame, scope: Scope, tool: str, arguments: Any, work: Original, view: Original, *, is_effect: bool) -> Any:
     agent = frame.run.agent
     name, effect = agent.describe_effect(scope, tool, arguments) if is_effect else (label(tool), None)
-    spec = CallSpec(name=name, fn=work, arguments=effect.id if effect else b"", passthrough=(GraphBubbleUp,), state=agent.track_state())
+    spec = CallSpec(
+        name=name,
+        fn=work,
+        arguments=effect.id if effect else b"",
+        passthrough=(GraphBubbleUp,),
+        state=agent.track_state(),
+        trace=tool_trace(label(tool), arguments, view, is_effect=is_effect),
+    )
     return await frame.run.call(scope, spec, effect)
+
+
+def _result_view(result: Any) -> Any:
+    """Return the part of a tool's result that the model sees."""
+    if isinstance(result, Command):
+        messages = result.update.get("messages") if isinstance(result.update, dict) else None
+        result = next((one for one in reversed(messages) if isinstance(one, ToolMessage)), None) if isinstance(messages, list) else None
+    if not isinstance(result, ToolMessage):
+        return result
+    return ErrorResult(text_of(result.content)) if result.status == "error" else result.content
 
 
 def _encode(frame: Frame, tool: str, result: Any, *, is_effect: bool) -> Any:

@@ -29,6 +29,7 @@ from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.openai_model import JournaledProvider, JournaledSdkModel, Request
 from agentraft_ray.agents.openai_tools import JournaledTool, ToolCall, dump_value, load_value
 from agentraft_ray.agents.state import AgentState
+from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.runtime.journal.failures import explicit_causes, is_final
 
@@ -144,6 +145,22 @@ class _Hint:
         return self.position
 
 
+def _latest_first(items: list[Any]) -> Iterator[Message]:
+    for item in reversed(items):
+        fields = item if isinstance(item, dict) else vars(item)
+        role = fields.get("role")
+        if role in ("user", "system", "developer"):
+            yield "user" if role == "user" else "system", text_of(fields.get("content"))
+        elif not str(fields.get("type")).endswith("_output"):
+            yield "assistant", ""
+
+
+def _response_of(data: dict[str, Any]) -> Response:
+    output = data["output"]
+    text = "\n".join(text_of(item.get("content")) for item in output if item.get("type") == "message")
+    return text, [(item.get("name") or "", item.get("arguments")) for item in output if item.get("type") == "function_call"]
+
+
 class SdkRun:
     """One run of the SDK's runner, across its handoffs and approvals. It works on journaled copies of the user's objects.
 
@@ -209,7 +226,7 @@ class SdkRun:
                 return await request(items, tracing or options["tracing"])
 
         try:
-            data = await turn.model(name, send)
+            data = await turn.model(name, send, ModelView([options.get("system_instructions")], _latest_first(items), _response_of))
         except Exception as error:
             is_cut_off = isinstance(error, (AgentUnfinished, agents.ModelBehaviorError))
             if is_cut_off or (self.journal.journal.execution.outage_in(error) is not None and not is_final(error)):

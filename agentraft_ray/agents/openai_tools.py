@@ -151,6 +151,7 @@ class JournaledTool:
             invoke,
             is_effect=is_effect,
             is_sub_agent=tool._is_agent_tool,
+            view=lambda data: data["shown"],
             passthrough=(_Interrupted,),
         )
         if isinstance(data, str):  # the result of an effect was lost

@@ -37,6 +37,7 @@ from agentraft_ray.agents.pydantic_ai_tools import (
     decode_result,
     encode_result,
     plain_data,
+    result_view,
 )
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
@@ -170,7 +171,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             except CallDeferred as deferred:  # the tool may have started a job
                 return encode_result(deferred)
 
-        journal = functools.partial(self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict())
+        journal = functools.partial(self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict(), view=result_view)
         return decode_result(await self._call(ctx, journal, execute))
 
     async def _call(self, ctx: RunContext[Any], journal: _Journal, execute: Callable[[RunChanges], Awaitable[_Record]]) -> _Record:

@@ -18,6 +18,7 @@ from pydantic_ai.usage import RequestUsage
 from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.agent_run import Turn
 from agentraft_ray.agents.costs import ModelUsage, charge
+from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 
 __all__ = ["JournaledModel"]
 
@@ -54,7 +55,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
     ) -> ModelResponse:
         """Return the recorded response, or request and record it."""
-        return await self._journaled(lambda: self.wrapped.request(messages, model_settings, model_request_parameters))
+        return await self._journaled(messages, lambda: self.wrapped.request(messages, model_settings, model_request_parameters))
 
     @asynccontextmanager
     async def request_stream(
@@ -77,10 +78,10 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
                     raise
             return stream.get()
 
-        response = await self._journaled(read)
+        response = await self._journaled(messages, read)
         yield CompletedStreamedResponse(response, model_request_parameters=model_request_parameters, replay_events=events or True)
 
-    async def _journaled(self, send: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
+    async def _journaled(self, messages: list[ModelMessage], send: Callable[[], Awaitable[ModelResponse]]) -> ModelResponse:
         async def request() -> Any:
             try:
                 response = await send()
@@ -91,7 +92,8 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             _check_finished(response, self._served_by(response))
             return ModelMessagesTypeAdapter.dump_python([response], mode="json")[0]
 
-        data = await self._turn.model(self.model_name, request, waits_for_outage=self._waits_for_outage)
+        view = ModelView([getattr(message, "instructions", None) for message in messages[-1:]], _latest_first(messages), _response_of)
+        data = await self._turn.model(self.model_name, request, view, waits_for_outage=self._waits_for_outage)
         return ModelMessagesTypeAdapter.validate_python([data])[0]
 
     def _charge(self, response: ModelResponse) -> None:
@@ -115,6 +117,30 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             return url is not None and model.base_url == url, model.system == response.provider_name, prefix
 
         return max(_leaves(self.wrapped), key=match)
+
+
+def _latest_first(messages: list[ModelMessage]) -> Iterator[Message]:
+    for message in reversed(messages):
+        if isinstance(message, ModelResponse):
+            yield "assistant", ""
+            continue
+        for part in reversed(message.parts):
+            if part.part_kind == "system-prompt":
+                yield "system", part.content
+            elif part.part_kind == "user-prompt":
+                yield "user", part.content if isinstance(part.content, str) else text_of([_text_in(item) for item in part.content])
+            elif part.part_kind == "retry-prompt" and part.tool_name is None:
+                yield "user", part.model_response()
+
+
+def _text_in(item: Any) -> Any:
+    return item.content if getattr(item, "kind", None) == "text-content" else item
+
+
+def _response_of(data: dict[str, Any]) -> Response:
+    parts = data["parts"]
+    text = "".join(part["content"] for part in parts if part["part_kind"] == "text")
+    return text, [(part["tool_name"], part["args"]) for part in parts if part["part_kind"] == "tool-call"]
 
 
 def _leaves(model: Model) -> Iterator[Model]:

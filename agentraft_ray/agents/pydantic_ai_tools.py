@@ -23,8 +23,19 @@ from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
 from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.runtime.journal.recording import ToolReport
 
-__all__ = ["SIGNALS", "IsolatingToolset", "RunChanges", "ToolSignal", "current_changes", "decode_result", "encode_result", "plain_data"]
+__all__ = [
+    "SIGNALS",
+    "IsolatingToolset",
+    "RunChanges",
+    "ToolSignal",
+    "current_changes",
+    "decode_result",
+    "encode_result",
+    "plain_data",
+    "result_view",
+]
 
 SIGNALS = (ModelRetry, ToolFailed, ToolRetryError, ToolFailedError, ValidationError, ApprovalRequired)
 """The exceptions with which a tool reports a failure to the model or requests an approval."""
@@ -153,7 +164,12 @@ def decode_result(record: dict[str, Any]) -> Any:
     return returned.return_value if (returned.content, returned.metadata, returned.tools) == (None, None, None) else returned
 
 
-class ToolSignal(Exception):
+def result_view(record: dict[str, Any]) -> Any:
+    """Return the part of a record of `encode_result` that the model sees."""
+    return [record["result"], record["content"]] if "content" in record else record.get("result")
+
+
+class ToolSignal(ToolReport):
     """One of `SIGNALS`, in a form that the journal replays exactly. Its text is its record as JSON."""
 
     @classmethod
@@ -174,6 +190,13 @@ class ToolSignal(Exception):
         signal = cls(json.dumps(record | changes.encode()))
         signal.__cause__ = (error.__cause__ or error.__context__) if is_effect else None
         return signal
+
+    def text(self) -> str | None:
+        """See `ToolReport.text`."""
+        record = json.loads(str(self))
+        if "invalid" in record:
+            return "; ".join(f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in record["invalid"])
+        return None if "approval_required" in record else str(record.get("failed", record.get("retry")))
 
     def restore(self, ctx: RunContext[Any], applied: RunChanges) -> Exception:
         """Apply the call's changes to the run through `applied`, and return the exception for PydanticAI."""

@@ -28,8 +28,10 @@ from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
+from agentraft_ray.agents.transcript import ModelView, text_of
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray.runtime.journal.step_journal import journal_of
 
 __all__ = ["Conversation", "StrandsSettings", "Team"]
@@ -93,15 +95,22 @@ _open_calls: ContextVar[tuple[_ToolCall, ...]] = ContextVar("agentraft_strands_o
 """The journaled tool calls that enclose the calling code, outermost first. A replay does not enter them once they have finished."""
 
 
-class ToolFailed(Exception):
+class ToolFailed(ToolReport):
     """A tool raised its cause. The text is the content of the error result, as JSON."""
 
+    def text(self) -> str:
+        """See `ToolReport.text`."""
+        return text_of(json.loads(str(self)))
 
-class ToolInterrupted(Exception):
+
+class ToolInterrupted(ToolReport):
     """A tool stopped to wait for an answer. The text is the interrupt, as JSON.
 
     It is recorded as a failure, so that a replay does not enter the tool again, and so that an effect may run once it has the answer.
     """
+
+    def text(self) -> None:
+        """See `ToolReport.text`."""
 
 
 class _Refusal(str):
@@ -205,9 +214,9 @@ class Team:
     def auxiliary_model(self, model: Any) -> Any:
         """Return a model whose calls are journaled outside any conversation."""
 
-        async def record(name: str, request: Request) -> dict[str, Any]:
+        async def record(name: str, request: Request, view: ModelView) -> dict[str, Any]:
             run = AgentRun(self.ctx, f"auxiliary {_place()}")
-            return await _call_model(run, run.next_turn(), name, request, is_nested=True)
+            return await _call_model(run, run.next_turn(), name, request, view, is_nested=True)
 
         return journaled_model(model, record, self.reject, is_auxiliary=True)
 
@@ -376,8 +385,8 @@ class Conversation:
             self._agent.messages.append({"role": "user", "content": [{"text": hint}]})
             context = context.replace(messages=[*context.messages, {"role": "user", "content": [{"text": hint}]}])
 
-        async def record(name: str, request: Request) -> dict[str, Any]:
-            response = await _call_model(self._run, turn, name, request, is_nested=not is_main)
+        async def record(name: str, request: Request, view: ModelView) -> dict[str, Any]:
+            response = await _call_model(self._run, turn, name, request, view, is_nested=not is_main)
             self.last_response = response["chunks"]
             return response
 
@@ -433,6 +442,7 @@ class Conversation:
                     is_effect=bool(call.answers),
                     is_sub_agent=call.sub_agent is not None,
                     uses_state=call.uses_state,
+                    view=_result_view,
                 )
         except asyncio.CancelledError:
             self.state.is_abandoned = True
@@ -502,14 +512,22 @@ class Conversation:
         return [call for call in self._calls if source == "before_tools" or rest.rpartition(":")[0] == call.tool_use["toolUseId"]]
 
 
-async def _call_model(run: AgentRun, turn: Turn, name: str, request: Request, *, is_nested: bool) -> dict[str, Any]:
+async def _call_model(run: AgentRun, turn: Turn, name: str, request: Request, view: ModelView, *, is_nested: bool) -> dict[str, Any]:
     try:
-        return await turn.model(name, request)
+        return await turn.model(name, request, view)
     except Exception as error:
         # Strands would turn these into a tool error or continue without a summary, and that would be recorded for good.
         if is_nested and (isinstance(error, AgentUnfinished) or run.journal.execution.outage_in(error) is not None):
             await run.fail(error)
         raise
+
+
+def _result_view(result: dict[str, Any]) -> Any:
+    """Return the content of a tool's result as the model sees it: text, JSON data, or a list of its blocks."""
+    if result.get("status") == "error":
+        return ErrorResult(text_of(result["content"]))
+    values = [block.get("text", block.get("json", block)) for block in result["content"]]
+    return values[0] if len(values) == 1 else values
 
 
 def _is_stack_nearly_full() -> bool:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, NoReturn
 
 from strands.types.exceptions import ModelThrottledException
 
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
+from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 from agentraft_ray.outages import outage_of
 
 __all__ = ["Chunk", "Request", "journaled_model", "was_blocked"]
@@ -26,7 +27,11 @@ _DELTA_PATHS = (("text",), ("toolUse", "input"), ("reasoningContent", "text"))
 
 
 def journaled_model(
-    model: Any, record: Callable[[str, Request], Awaitable[dict[str, Any]]], reject: Callable[[str], NoReturn], *, is_auxiliary: bool
+    model: Any,
+    record: Callable[[str, Request, ModelView], Awaitable[dict[str, Any]]],
+    reject: Callable[[str], NoReturn],
+    *,
+    is_auxiliary: bool,
 ) -> Any:
     """Return a copy of a model whose responses come from `record`.
 
@@ -34,13 +39,16 @@ def journaled_model(
 
     Args:
         model: The Strands model. It is not changed.
-        record: Takes the model's name and the request, and returns the response.
+        record: Takes the model's name, the request and its view for the trace, and returns the response.
         reject: Fails the step with a message.
         is_auxiliary: Whether the caller is a part of Strands, such as a summarizer, that judges the stop reason itself.
     """
 
     async def stream(*args: Any, **kwargs: Any) -> AsyncIterator[Chunk]:
-        response = await record(_model_id(model), lambda: _request(model, args, kwargs, is_auxiliary=is_auxiliary))
+        given = dict(zip(("messages", "tool_specs", "system_prompt"), args, strict=False)) | kwargs
+        instructions = given.get("system_prompt") or text_of(given.get("system_prompt_content"))
+        view = ModelView([instructions], _latest_first(given["messages"]), _response_of)
+        response = await record(_model_id(model), lambda: _request(model, args, kwargs, is_auxiliary=is_auxiliary), view)
         if kwargs.get("model_state") is not None:  # such as the id of a conversation that the provider stores
             kwargs["model_state"].clear()
             kwargs["model_state"].update(response["model_state"])
@@ -53,6 +61,24 @@ def journaled_model(
     journaled = copy.copy(model)
     vars(journaled).update(stream=stream, structured_output=structured_output)
     return journaled
+
+
+def _latest_first(messages: list[Any]) -> Iterator[Message]:
+    for message in reversed(messages):
+        yield ("assistant", "") if message["role"] == "assistant" else ("user", text_of(message["content"]))
+
+
+def _response_of(data: dict[str, Any]) -> Response:
+    texts: list[str] = []
+    calls: list[tuple[str, Any]] = []
+    for chunk in data["chunks"]:
+        if started := chunk.get("contentBlockStart", {}).get("start", {}).get("toolUse"):
+            calls.append((started.get("name") or "", ""))
+        delta = chunk.get("contentBlockDelta", {}).get("delta", {})
+        if calls and "toolUse" in delta:
+            calls[-1] = (calls[-1][0], calls[-1][1] + (delta["toolUse"].get("input") or ""))
+        texts.append(delta.get("text") or "")
+    return "".join(texts), calls
 
 
 def was_blocked(chunks: list[Chunk]) -> bool:

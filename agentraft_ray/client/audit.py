@@ -1,5 +1,6 @@
 """An audit of one log, from its bytes alone: the hash chain is whole, every record follows from those before it, every commit has a passing
-verdict about exactly its output, and the outputs match their digests. Needs no code of the pipeline and no cluster.
+verdict about exactly its output and its step's trace, and all outputs and arguments match their digests. Needs no code of the pipeline and
+no cluster.
 
 It cannot see whether a verifier was right, or whether a log was forged as a whole by someone who can write to the store.
 """
@@ -29,7 +30,7 @@ from agentraft_ray.protocol.records import (
     decode_record,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.run_log import RunLogs, blob_of
+from agentraft_ray.runtime.run_log import RunLogs, blobs_of, payloads_of
 
 __all__ = ["AuditReport", "audit", "audit_file", "export"]
 
@@ -158,8 +159,7 @@ async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, bl
         if isinstance(record, RunAdmitted):
             admitted = record
         found.note(record)
-        payload = getattr(record, "output", None)
-        if isinstance(payload, Payload):
+        for payload in payloads_of(record):
             await _check_output(found, index, record, payload, blob)
     if not state.index and not found.problems:
         found.problem(0, "the log is empty")
@@ -230,7 +230,6 @@ async def _records(logs: RunLogs, run_id: str) -> AsyncIterator[bytes]:
 async def _blob_names(logs: RunLogs, run_id: str, stored: Iterable[bytes]) -> list[bytes]:
     names: dict[bytes, None] = {}
     for index, data in enumerate(stored):
-        named = blob_of(decode_record(logs.cipher.decrypt(run_id, index, data)))
-        if named is not None:
+        for named in blobs_of(decode_record(logs.cipher.decrypt(run_id, index, data))):
             names.update(dict.fromkeys(logs.cipher.blob_names(named)))
     return list(names)

@@ -76,6 +76,9 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     spoilt: tuple[str, str] = ("", "")  # message and traceback of the last sample that raised
     cost: Cost = FREE
     booked: Cost = FREE  # the part of it that is in the log
+    first_samples: dict[bytes, int] = {}  # the first sample that returned each output, by digest
+    sample: int = 0  # the sample whose calls are the trace of `payload`
+    trace: bytes = b""  # the digest of the trace that the verifier received
     payload: Payload | None = None
     certificate: Certificate | None = None
     opinion: str = ""  # the verifier that a second opinion must differ from

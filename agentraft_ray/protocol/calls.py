@@ -8,7 +8,7 @@ from agentraft_ray.protocol import budget, outage
 from agentraft_ray.protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray.protocol.journal import WHOLE_STEP
 from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, KnownEffect, Replay, StepCalled
-from agentraft_ray.protocol.records import EFFECT_END_STAGES, CallRecorded, CallsForgotten, Wait
+from agentraft_ray.protocol.records import EFFECT_END_STAGES, CallDetails, CallRecorded, CallsForgotten, Payload, Wait
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
@@ -43,7 +43,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     reply, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
     for made in event.made:
         if made.stage == "began":
-            if short is not None or made.kind == "call":  # a plain call only checks the budget; its start is not recorded
+            if short is not None or made.kind == "call":  # a plain call only checks the budget and reads the trace
                 break
             known = _already_begun(run, attempt, made, reply)
             if known is not None:
@@ -61,6 +61,8 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_abandoned=True)
     elif made.kind == "run" and made.stage == "began":
         reply = replace(reply, budget=budget.share(run, attempt), used=run.state.children.get(made.name, FREE))
+    elif made.kind == "call" and made.stage == "began":
+        reply = replace(reply, trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions)
     if short is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
@@ -123,8 +125,17 @@ def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cos
             made.is_delivered,
             made.is_pinned,
             made.state,
+            made.details and _stored_details(run, made.details),
+            made.is_generated,
         )
     )
+
+
+def _stored_details(run: Run, details: CallDetails) -> CallDetails:
+    def stored(payload: Payload | None) -> Payload | None:
+        return None if payload is None or payload.data is None else run.stored(run.state.payload_of(payload.data))
+
+    return replace(details, arguments=stored(details.arguments), view=stored(details.view))
 
 
 def await_answers(run: Run, attempt: Attempt) -> None:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from agentraft_ray.protocol.messages import ReplayEntry
 from agentraft_ray.protocol.records import CallRecorded
+from agentraft_ray.protocol.trace import TraceEntry
 
 __all__ = ["SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
@@ -29,6 +30,7 @@ class _Outcome(NamedTuple):
     position: int
     is_pinned: bool
     is_cancelled: bool
+    entry: TraceEntry | None
 
 
 class _EffectUse(NamedTuple):
@@ -57,7 +59,7 @@ class Journal:
     def __bool__(self) -> bool:
         return bool(self.outcomes or self.effects or self.answers)
 
-    def add(self, record: CallRecorded, position: int) -> None:
+    def add(self, record: CallRecorded, position: int, entry: TraceEntry | None) -> None:
         """Fold in the record at a log position. A later outcome for the same path replaces the earlier one."""
         if record.stage == "void":
             self.effects.pop(record.path, None)
@@ -69,7 +71,7 @@ class Journal:
             self.effects[record.path] = _EffectUse(record.id, position)
         if record.is_delivered:
             self.outcomes.pop(record.path, None)
-            self.outcomes[record.path] = _Outcome(position, record.is_pinned, record.stage == "cancelled")
+            self.outcomes[record.path] = _Outcome(position, record.is_pinned, record.stage == "cancelled", entry)
             self.answers.pop(record.id, None)
             self.has_progressed |= record.output is not None and record.error is None
 
@@ -88,6 +90,10 @@ class Journal:
         later = [path for path, outcome in self.outcomes.items() if outcome.position > last and not (ends and outcome.is_pinned)]
         self.forget(later, position)
         self.answers.clear()
+
+    def trace_entries(self) -> Iterator[TraceEntry]:
+        """Yield the outcomes that appear in the trace, in log order."""
+        return (outcome.entry for outcome in self.outcomes.values() if outcome.entry is not None)
 
     def to_replay(self) -> tuple[ReplayEntry, ...]:
         """Return the outcomes that the step may request, in log order."""

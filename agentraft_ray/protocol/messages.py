@@ -13,7 +13,7 @@ import msgspec
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record, Wait
+from agentraft_ray.protocol.records import CallDetails, CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record, Wait
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
 
 __all__ = [
@@ -104,6 +104,8 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_pinned: bool = False
     state: bytes | None = None
     restarts: int = -1
+    details: CallDetails | None = None
+    is_generated: bool = False
 
 
 class StepCalled(_Event, frozen=True):
@@ -257,7 +259,7 @@ class Verify(_Event, frozen=True):
 
     `previous` = the verifier that a second opinion must differ from, "" for a first verdict; for a suspect it is the one in the commit's
     certificate, and where there is no other mechanism the same one judges again. `allowance` = what the verdict may cost under the run's
-    budget, None without one.
+    budget, None without one. `trace` holds the log positions of the step's trace.
     """
 
     call: Call
@@ -268,6 +270,7 @@ class Verify(_Event, frozen=True):
     previous: str
     timeout_s: float
     allowance: Allowance | None = None
+    trace: tuple[int, ...] = ()
 
 
 class CallAcknowledged(_Event, frozen=True):
@@ -282,6 +285,7 @@ class CallAcknowledged(_Event, frozen=True):
         used: The cost of that child run that has already been charged.
         is_abandoned: Whether the step must stop.
         is_budget_spent: Whether the step must report the start of its next call, because the run's budget may not allow it.
+        trace: The log positions of the step's trace, in reply to the start of a plain call.
     """
 
     number: int
@@ -293,6 +297,7 @@ class CallAcknowledged(_Event, frozen=True):
     used: Cost = FREE
     is_abandoned: bool = False
     is_budget_spent: bool = False
+    trace: tuple[int, ...] = ()
 
 
 class CancelAttempt(_Event, frozen=True):

@@ -101,6 +101,7 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     step_verifiers: tuple[str, ...] = ()
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
+    redacts: bool = False  # part of the fingerprint, so that a process without the redaction hook cannot resume the run
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
@@ -226,7 +227,7 @@ def essence_of(spec: PlanSpec) -> PlanSpec:
     wait, to retry or to spend do not count: a run has those that it was admitted with."""
     usual = StepSpec("", ())
     kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None}
-    policies = Policies(verifier=spec.policies.verifier, step_verifiers=spec.policies.step_verifiers)
+    policies = Policies(verifier=spec.policies.verifier, step_verifiers=spec.policies.step_verifiers, redacts=spec.policies.redacts)
     return replace(spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies)
 
 

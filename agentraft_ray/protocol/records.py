@@ -17,12 +17,15 @@ from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec
 from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import TraceKind
 
 __all__ = [
     "EFFECT_END_STAGES",
+    "HUMAN",
     "AttemptFailed",
     "AttemptRejected",
     "AttemptStarted",
+    "CallDetails",
     "CallKind",
     "CallRecorded",
     "CallStage",
@@ -86,6 +89,9 @@ class Certificate(_Value, frozen=True):
     verdict was given before about exactly the same. `cost` is the verdict's own (None: nothing); the record's includes it. `approval` =
     what `Step(needs_approval=)` says of the output where that is a function, "" where it is none or was not asked. `remarks` is None
     where there are none, and in the records that hold them beside the certificate: see `verdict_in`.
+
+    `trace` is the digest of the step's trace (see `agentraft_ray.protocol.trace`), or b"" if the step made no calls. If the step votes,
+    the trace holds the calls of `sample`, the first sample that returned the output.
     """
 
     run: str
@@ -107,10 +113,16 @@ class Certificate(_Value, frozen=True):
     cost: Cost | None = None
     approval: str = ""
     remarks: Remarks | None = None
+    trace: bytes = b""
+    sample: int = 0
 
     @property
     def passed(self) -> bool:
         return self.kind == "pass"
+
+
+HUMAN = "human:"
+"""The prefix of `Certificate.verifier` if a human rejected the output."""
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
@@ -182,6 +194,7 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     certificate: Certificate | None
     cost: Cost
     at: float
+    sample: int = 0  # see `Certificate`
 
 
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
@@ -257,6 +270,27 @@ class Question(_Value, frozen=True):
     form: str = ""
 
 
+class CallDetails(_Value, frozen=True):
+    """How a call appears in the trace of its step; see `TracedCall`.
+
+    Attributes:
+        name: The name of the function, tool, model or pipeline, without any arguments.
+        arguments: The encoded arguments by parameter name, after redaction, or None if there are none.
+        view: The result in a framework-neutral form (see `encode_view`), or None if the record's output is the result.
+        error: The error text. It is also set if a tool returned a result that reports a failure.
+        cost: The tokens and money that the call used, without those of the traced calls inside it.
+        sample: The number of the sample that made the call, if the step votes.
+    """
+
+    kind: TraceKind
+    name: str
+    arguments: Payload | None = None
+    view: Payload | None = None
+    error: str = ""
+    cost: Cost = FREE
+    sample: int = 0
+
+
 class CallRecorded(_Record, frozen=True, tag="called.2"):
     """An event in the journal of a running step.
 
@@ -272,6 +306,8 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         is_delivered: Whether step code receives this outcome. Only delivered outcomes are replayed.
         is_pinned: Whether the call ran in parallel with an effect, or in the same turn of an agent.
         state: A snapshot of an agent's per-run state, if the call changed it.
+        details: How the call appears in the trace, or None if it is internal to an adapter.
+        is_generated: Whether the call is a model call, contains one, or spent tokens.
     """
 
     step: int
@@ -294,6 +330,14 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     is_delivered: bool = False
     is_pinned: bool = False
     state: bytes | None = None
+    details: CallDetails | None = None
+    is_generated: bool = False
+
+    @property
+    def payloads(self) -> list[Payload]:
+        """All payloads in this record."""
+        payloads = (self.output,) if self.details is None else (self.output, self.details.arguments, self.details.view)
+        return [payload for payload in payloads if payload is not None]
 
 
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):

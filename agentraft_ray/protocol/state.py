@@ -21,6 +21,7 @@ from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
     EFFECT_END_STAGES,
+    HUMAN,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -46,6 +47,7 @@ from agentraft_ray.protocol.records import (
     Wait,
     decode_record,
 )
+from agentraft_ray.protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
 __all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "StepHistory", "digest_of_task", "fold"]
@@ -65,9 +67,9 @@ class StepHistory:
     """What is remembered of a step that did not commit at once.
 
     `rejections` and `errors` count in the present lineage, `made` all attempts that ended. `attempt` is the number of the attempt that is
-    open or comes next; it never goes back. `rejected` maps (inputs digest, output digest) to the records that rejected that output; `judge`
-    is who did so last. `outage` = the service that was unavailable when the last attempt failed. `free_since` = when a rejection first cost
-    no retry in this lineage, 0 for never.
+    open or comes next; it never goes back. `rejected` maps (inputs digest, output digest, `Trace.evidence`) to the records that rejected
+    that output, with None as the evidence of a human's rejection; `judge` is who did so last. `outage` = the service that was unavailable
+    when the last attempt failed. `free_since` = when a rejection first cost no retry in this lineage, 0 for never.
 
     `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause` of the last attempt, or "".
 
@@ -113,7 +115,7 @@ class StepHistory:
         self.failed_at = 0.0
         self.outage: Outage | None = None
         self.free_since = 0.0
-        self.rejected: dict[tuple[bytes, bytes], tuple[AttemptRejected | RolledBack, ...]] = {}
+        self.rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = {}
 
     def start_lineage(self, hint: str | None) -> None:
         """A rollback closed the open attempts of the step."""
@@ -124,6 +126,12 @@ class StepHistory:
         self.final = False
         self.outage, self.free_since = None, 0.0
         self.hint = hint
+
+    def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
+        """Remember that an output was rejected. A human's rejection applies to the output with any trace."""
+        certificate = record.certificate
+        key = (certificate.inputs, certificate.output, None if certificate.verifier.startswith(HUMAN) else trace.evidence)
+        self.rejected[key] = (*self.rejected.get(key, ()), record)
 
     def start_anew(self) -> None:
         """The run is tried again after its end: all retries are left, and what was rejected is judged again, since a verifier may have
@@ -197,6 +205,7 @@ class RunState:
         "cleared",
         "commands",
         "committed",
+        "committed_traces",
         "cost",
         "effects",
         "finished",
@@ -220,6 +229,7 @@ class RunState:
         "resumed_at",
         "rollbacks",
         "run_id",
+        "step_effects",
         "task",
         "task_digest",
         "token",
@@ -255,6 +265,8 @@ class RunState:
         self.journals: dict[int, Journal] = {}  # of uncommitted steps
         self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
+        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}  # step -> the latest entry of each effect that it has started
+        self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
         self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
         self.attempts_started = 0
         self.cost = FREE
@@ -302,12 +314,22 @@ class RunState:
                 self._made_from[step] = known
         return known
 
-    def rejected_before(self, step: int, output: bytes) -> tuple[AttemptRejected | RolledBack, ...]:
-        """The records that rejected this very output of the step, made from the same inputs."""
+    def trace_of(self, step: int, sample: int | None = 0) -> Trace:
+        """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
+        if self._status[step]:
+            return self.committed_traces.get(step, EMPTY_TRACE)
+        journal, effects = self.journals.get(step), self.step_effects.get(step)
+        if journal is None and effects is None:
+            return EMPTY_TRACE
+        return select(() if journal is None else journal.trace_entries(), () if effects is None else effects.values(), sample)
+
+    def rejected_before(self, step: int, output: bytes, sample: int = 0) -> tuple[AttemptRejected | RolledBack, ...]:
+        """Return the records that rejected this output of the step for the same inputs and the same evidence in its trace."""
         history = self.histories.get(step)
         if history is None or not history.rejected:
             return ()
-        return history.rejected.get((self.inputs_digest(step), output), ())
+        inputs, evidence = self.inputs_digest(step), self.trace_of(step, sample).evidence
+        return history.rejected.get((inputs, output, evidence), ()) + history.rejected.get((inputs, output, None), ())
 
     def inputs_digest(self, step: int) -> bytes:
         """Digest of all that the step's output may depend on: the task and its parents' present outputs."""
@@ -431,6 +453,8 @@ class RunState:
         self._check_payload(output, certificate.output)
         self._check_approval(certificate, plan.step(step))
         self._settle(step, certificate.attempt, record.cost)
+        if (trace := self.trace_of(step, certificate.sample)).positions:
+            self.committed_traces[step] = trace
         self._forget_attempts(step)
         status[step] = _COMMITTED
         self._positions[step] = self.index
@@ -459,8 +483,7 @@ class RunState:
             self._refuse("a rejection needs a rejecting verdict")
         self._settle(step, certificate.attempt, record.cost)
         history = self.histories.setdefault(step, StepHistory())
-        key = (certificate.inputs, certificate.output)
-        history.rejected[key] = (*history.rejected.get(key, ()), record)
+        history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._rewind_journal(step)
         history.feedback, history.cause = (certificate.attempt, record.hint) if record.hint else None, ""
         history.rejections += not record.is_free
@@ -528,22 +551,23 @@ class RunState:
         is_late_result = is_effect and record.stage in EFFECT_END_STAGES and not record.is_delivered
         if not self._is_copied() and not is_late_result:
             self._check_attempt(record.step, record.lineage, record.attempt)
-        if record.output is not None:
-            self._check_payload(record.output, record.output.digest)
+        for payload in record.payloads:
+            self._check_payload(payload, payload.digest)
+        entry = entry_of(record, self.index)
         if is_effect and record.stage not in ("reused", "waived"):
-            self._effect_called(record)
+            self._effect_called(record, entry)
         elif record.question is not None:
             self.questions.setdefault(record.step, {})[record.id] = record.question
         elif record.kind == "question":  # a cancelled question needs no answer
             self.questions.get(record.step, {}).pop(record.id, None)
         if record.step in self.ready and (record.path or record.stage == "waived"):
-            self._journal(record.step).add(record, self.index)
+            self._journal(record.step).add(record, self.index, entry)
         if record.cost != FREE:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
             self._book_part(record.step, record.attempt, record.cost)
         self._progress(record.at)
 
-    def _effect_called(self, record: CallRecorded) -> None:
+    def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
         known = self.effects.get(record.id)
         if known is not None and known.is_over and not (known.has_failed and (record.stage == "began" or self._is_copied())):
             self._refuse(f"the effect {record.name!r} has already happened")
@@ -554,6 +578,10 @@ class RunState:
                 self.children.pop(record.name, None)
             elif record.stage == "void" or record.name not in self.children:
                 self.children[record.name] = record.used
+        if record.stage == "void" or entry is None:
+            self.step_effects.get(record.step, {}).pop(record.id, None)
+        else:
+            self.step_effects.setdefault(record.step, {})[record.id] = entry
         if record.stage == "void":
             self.effects.pop(record.id, None)
         else:
@@ -599,8 +627,7 @@ class RunState:
             elif self.plan.is_chain:
                 break
         history = self.histories.setdefault(suspect, StepHistory())
-        key = (certificate.inputs, certificate.output)
-        history.rejected[key] = (*history.rejected.get(key, ()), record)
+        history.add_rejection(record, self.trace_of(suspect))
         history.judge, history.error_type = certificate.verifier, certificate.error_type
         for step in cone:
             history = self.histories.setdefault(step, StepHistory())
@@ -609,6 +636,7 @@ class RunState:
             self.committed -= self._status[step]
             self._status[step] = 0
             self.ready.discard(step)
+            self.committed_traces.pop(step, None)
             for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked):
                 forgotten.pop(step, None)
         self._made_from.clear()
@@ -794,6 +822,10 @@ class RunState:
             self._refuse("the verdict was made on other inputs than the parents' present commits")
         if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):
             self._refuse("the verdict was made for another goal or under another policy")
+        # An effect can finish while its step's output waits for approval, and a fork can omit calls.
+        is_current = certificate.trace == self.trace_of(step, certificate.sample).digest
+        if not is_current and not self._is_proposed(certificate) and not self._is_copied():
+            self._refuse("the verdict is about other calls than those in the log")
 
     def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
         """A person has approved what the verdict does not pass, and what the step needs approval for."""

@@ -29,6 +29,7 @@ from agentraft_ray.protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray.protocol.records import (
+    HUMAN,
     AttemptFailed,
     AttemptRejected,
     Certificate,
@@ -48,7 +49,7 @@ from agentraft_ray.protocol.run import Run
 from agentraft_ray.protocol.state import StepHistory
 from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, FailureCause, VerdictKind, VerificationResult, VerifierFault
 
-__all__ = ["HUMAN", "TRANSITIONS", "is_over_time", "open_attempt", "take_command", "time_out"]
+__all__ = ["TRANSITIONS", "is_over_time", "open_attempt", "take_command", "time_out"]
 
 
 _LAST_ERROR_CHARS_MAX = 2_000
@@ -262,7 +263,7 @@ def _wake(run: Run, attempt: Attempt) -> None:
 
 
 def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
-    run.close_call(attempt, event.call.number)
+    sample = run.close_call(attempt, event.call.number)
     attempt.cost = attempt.cost + event.cost
     if attempt.away_since or attempt.outage is not None:
         outage.ended(run, attempt)
@@ -270,7 +271,9 @@ def returned(run: Run, attempt: Attempt, event: StepReturned) -> None:
         attempt.payload = run.state.payload_of(event.data)
         judge(run, attempt)
         return
-    attempt.votes.setdefault(digest(event.data), []).append(event.data)
+    answer = digest(event.data)
+    attempt.votes.setdefault(answer, []).append(event.data)
+    attempt.first_samples.setdefault(answer, sample)
     _count_votes(run, attempt)
 
 
@@ -282,7 +285,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if winner is not None and lead >= spec.vote_margin:
         run.abandon_calls(attempt)
         output = votes[winner][0]
-        attempt.payload = Payload(winner, len(output), output)
+        attempt.payload, attempt.sample = Payload(winner, len(output), output), attempt.first_samples[winner]
         judge(run, attempt)
         return
     if attempt.calls:
@@ -374,21 +377,19 @@ _DETAIL_CHARS_MAX = 500
 _SPREAD_SHARE = 0.1
 _SPREAD_S_MAX = 10.0
 
-HUMAN = "human:"
-"""Prefix of the verifier's name where a person refused an output."""
-
 
 def judge(run: Run, attempt: Attempt) -> None:
     """Request a verdict. An output that was rejected before goes to a different verifier."""
     assert attempt.payload is not None
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest)
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
         _settle_repeat(run, attempt)
         return
     attempt.opinion = before[0].certificate.verifier if before else ""
     run.announce("step_verifying", attempt.step, attempt.number)
     timeout_s = run.policies.verifier_timeout_s
-    attempt.phase, attempt.due = Phase.JUDGING, run.now + timeout_s
+    trace = run.state.trace_of(attempt.step, attempt.sample)
+    attempt.phase, attempt.due, attempt.trace = Phase.JUDGING, run.now + timeout_s, trace.digest
     run.command(
         Verify(
             run.open_call(attempt),
@@ -399,6 +400,7 @@ def judge(run: Run, attempt: Attempt) -> None:
             attempt.opinion,
             timeout_s,
             budget.allowance(run, attempt),
+            trace.positions,
         )
     )
 
@@ -414,7 +416,7 @@ def judge_again(run: Run, attempt: Attempt) -> None:
 
 def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
     """Continue with an output that waited in the log: for a verdict, or for a person."""
-    attempt.payload, attempt.certificate = proposal.output, proposal.certificate
+    attempt.payload, attempt.certificate, attempt.sample = proposal.output, proposal.certificate, proposal.sample
     attempt.cost = attempt.booked = proposal.cost
     if proposal.certificate is None:
         judge_again(run, attempt)
@@ -430,6 +432,8 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
         return
     attempt.cost = attempt.cost + event.cost
     match result.kind:
+        case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(run, attempt):
+            judge_again(run, attempt)
         case VerdictKind.PASS:
             certificate = _certify_attempt(run, attempt, result)
             if attempt.spec.asks_a_person(certificate.approval):
@@ -448,6 +452,11 @@ def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
             verifier_failed(run, attempt, result.reasoning, result.failure)
 
 
+def _has_new_calls(run: Run, attempt: Attempt) -> bool:
+    """Return True if the verifier saw an outdated trace, because an effect has finished since the step returned."""
+    return attempt.trace != run.state.trace_of(attempt.step, attempt.sample).digest
+
+
 def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
     """Whether the verdict would have cost more than the budget leaves. That ends the run."""
     limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
@@ -457,7 +466,7 @@ def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> 
     return True
 
 
-def _certify(run: Run, step: int, output: bytes, result: VerificationResult, remarks: bool = True) -> Certificate:
+def _certify(run: Run, step: int, output: bytes, result: VerificationResult, remarks: bool = True, sample: int = 0) -> Certificate:
     """Bind a verdict to exactly what it is about: this output of the step's open (or committed) attempt.
 
     `remarks` = its reasons are in the certificate; the record of a rejection has its own field for them.
@@ -488,12 +497,14 @@ def _certify(run: Run, step: int, output: bytes, result: VerificationResult, rem
         Remarks(result.hint or "", result.reasoning, result.evidence)
         if remarks and (result.reasoning or result.hint or result.evidence)
         else None,
+        state.trace_of(step, sample).digest,
+        sample,
     )
 
 
 def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True) -> Certificate:
     assert attempt.payload is not None
-    return _certify(run, attempt.step, attempt.payload.digest, result, remarks)
+    return _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
 
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
@@ -544,7 +555,7 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     `opinion` = the rejection by another mechanism than the first one, None if there is no other.
     """
     assert attempt.payload is not None
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest)
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     verdict = opinion or _repeated([one for one in before if one.certificate.verifier != _MEMORY][-1])
     is_fact = verdict.is_fact or any(one.is_fact for one in before)
     rejection = opinion or _from_memory(verdict, is_fact)
@@ -641,7 +652,7 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
     inputs = run.state.inputs_digest(attempt.step)
     output = run.stored(attempt.payload)
     attempt.booked = attempt.cost
-    return OutputProposed(attempt.step, attempt.lineage, attempt.number, inputs, output, certificate, attempt.cost, run.now)
+    return OutputProposed(attempt.step, attempt.lineage, attempt.number, inputs, output, certificate, attempt.cost, run.now, attempt.sample)
 
 
 def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
@@ -680,8 +691,8 @@ def recheck(run: Run, attempt: Attempt) -> None:
     suspect, position = run.state.accusations[attempt.step]
     timeout_s = run.policies.verifier_timeout_s
     attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
-    number = run.state.history(suspect).attempt
-    run.command(Verify(run.open_call(attempt), suspect, number, None, position, "", timeout_s, budget.allowance(run, attempt)))
+    number, trace = run.state.history(suspect).attempt, run.state.trace_of(suspect).positions
+    run.command(Verify(run.open_call(attempt), suspect, number, None, position, "", timeout_s, budget.allowance(run, attempt), trace))
 
 
 def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:

@@ -18,10 +18,12 @@ from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import checked_verdict
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
 from agentraft_ray.verifier.vllm.settings import EngineSettings
@@ -66,6 +68,7 @@ class RunSettings:
     on_undecided: OnUndecided | None = None  # as the pipeline says
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
+    redact: Any = None  # a `Redact` function or its import path; an encoded definition holds only a path
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,11 +103,12 @@ class CompiledPipeline:
     calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
+    redact: Redact | None = field(default=None, repr=False)
 
     @property
     def child_settings(self) -> RunSettings:
         """The settings that child runs inherit."""
-        return RunSettings(limits=self.limits, prices=self.prices)
+        return RunSettings(limits=self.limits, prices=self.prices, redact=self.redact)
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
@@ -163,7 +167,24 @@ def compile_pipeline(
     _check_outputs(pipeline)
     policy = BreakerPolicy(failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
-    return CompiledPipeline(pipeline, plan, verifier, settings.limits, policy, plain, settings.require_calibration, prices=settings.prices)
+    return CompiledPipeline(
+        pipeline,
+        plan,
+        verifier,
+        settings.limits,
+        policy,
+        plain,
+        settings.require_calibration,
+        prices=settings.prices,
+        redact=_redact_of(settings),
+    )
+
+
+def _redact_of(settings: RunSettings) -> Redact | None:
+    redact = import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
+    if redact is not None and (not callable(redact) or _is_async(redact)):
+        raise InvalidConfig(f"redact must be a synchronous function of a call's name and arguments, got {redact!r:.100}")
+    return cast("Redact | None", redact)
 
 
 def _verifier_of(step: Step, general: Verifier) -> Verifier:
@@ -232,6 +253,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
+        redacts=settings.redact is not None,
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

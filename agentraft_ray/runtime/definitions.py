@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from dataclasses import replace
 from types import ModuleType
 
 import msgspec
@@ -16,7 +17,7 @@ from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from agentraft_ray.runtime.import_paths import path_of
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["Definition", "DefinitionRecorder", "definition_in", "document_name", "step_modules"]
+__all__ = ["Definition", "DefinitionRecorder", "definition_in", "document_name", "step_modules", "with_redact_path"]
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
@@ -52,11 +53,20 @@ def step_modules(pipeline: Pipeline) -> list[str]:
     return [name for step in pipeline.block if isinstance(name := getattr(step.fn, "__module__", None), str)]
 
 
+def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings | None:
+    """Return the settings with the import path of their redaction hook, or None if the hook is not a variable of a module."""
+    redact = settings.redact
+    if redact is None or isinstance(redact, str):
+        return settings
+    path = path_of(redact, [*filter(None, [getattr(redact, "__module__", None)]), *modules])
+    return replace(settings, redact=path) if path else None
+
+
 class DefinitionRecorder:
     """The writer of the import paths of an in-process pipeline, which let `agentraft resume RUN` find the pipeline of a script.
 
-    Nothing is written if the pipeline or an explicit verifier is not a variable of an importable module. An existing definition is kept,
-    because a cluster may rely on it.
+    Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable of an importable module. An existing
+    definition is kept, because a cluster may rely on it.
     """
 
     def __init__(self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, plan: Plan) -> None:
@@ -79,10 +89,13 @@ class DefinitionRecorder:
     def _definition(self) -> Definition | None:
         modules = _application_modules([] if isinstance(self._pipeline, str) else step_modules(self._pipeline))
         pipeline = self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
+        settings = with_redact_path(self._settings, modules)
+        if settings is None:
+            return None
         if self._verifier is None:
-            return Definition(pipeline, "", self._settings) if pipeline else None
+            return Definition(pipeline, "", settings) if pipeline else None
         verifier = self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
-        return Definition(pipeline, verifier, self._settings) if pipeline and verifier else None
+        return Definition(pipeline, verifier, settings) if pipeline and verifier else None
 
 
 def _application_modules(first: list[str]) -> list[str]:

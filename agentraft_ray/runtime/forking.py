@@ -19,6 +19,7 @@ from agentraft_ray.protocol.records import (
     AttemptRejected,
     AttemptStarted,
     CallRecorded,
+    CallsForgotten,
     CommandTaken,
     CostBooked,
     OutputProposed,
@@ -33,7 +34,7 @@ from agentraft_ray.protocol.records import (
     encode_record,
 )
 from agentraft_ray.protocol.state import RunState, fold
-from agentraft_ray.runtime.run_log import RunLogs, blob_of, changed_between, is_partial
+from agentraft_ray.runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry.tracing import current_trace, tracing
 
@@ -42,7 +43,9 @@ __all__ = ["fork"]
 NOTHING = CostBooked(FREE, 0.0)
 """The placeholder in a fork for an omitted record of its origin."""
 
-_OF_A_STEP = AttemptStarted | OutputProposed | StepCommitted | AttemptRejected | AttemptFailed | CommandTaken
+_OF_A_STEP = (
+    AttemptStarted | OutputProposed | StepCommitted | AttemptRejected | AttemptFailed | CommandTaken | CallRecorded | CallsForgotten
+)
 
 
 class Sharing:
@@ -259,7 +262,7 @@ async def _copy(logs: RunLogs, origin: RunState, shared: Sequence[Record], state
             data = logs.cipher.encrypt(state.run_id, state.index, encode_record(record), state.head)
             state.apply(record, data)
             stored.append(data)
-            blobs += (copied := await _copied_blob(logs, origin.run_id, state.run_id, record))
+            blobs += (copied := await _copied_blobs(logs, origin.run_id, state.run_id, record))
             size += len(data) + sum(len(blob) for _, blob in copied)
         answer = await logs.store.append(
             AppendEntry(
@@ -280,17 +283,16 @@ async def _copy(logs: RunLogs, origin: RunState, shared: Sequence[Record], state
         expected = None
 
 
-async def _copied_blob(logs: RunLogs, source: str, target: str, record: Record) -> list[tuple[bytes, bytes]]:
-    digest = blob_of(record)
-    if digest is None:
-        return []
-    data = await logs.blob(source, digest)
-    if data is None:
-        if isinstance(record, AttemptRejected):
-            return []
-        raise LogCorrupted(f"run {source}: a blob of its log is missing; it cannot be forked here", run_id=source, index=-1)
-    name = logs.cipher.blob_name(digest)
-    return [(name, logs.cipher.encrypt_blob(target, name, data))]
+async def _copied_blobs(logs: RunLogs, source: str, target: str, record: Record) -> list[tuple[bytes, bytes]]:
+    copied = []
+    for digest in blobs_of(record):
+        data = await logs.blob(source, digest)
+        if data is not None:
+            name = logs.cipher.blob_name(digest)
+            copied.append((name, logs.cipher.encrypt_blob(target, name, data)))
+        elif not isinstance(record, AttemptRejected):
+            raise LogCorrupted(f"run {source}: a blob of its log is missing; it cannot be forked here", run_id=source, index=-1)
+    return copied
 
 
 def _shared(origin: RunState, records: list[Record], admitted: RunAdmitted, at: int) -> tuple[RunAdmitted, list[Record]]:

@@ -148,6 +148,7 @@ async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, sp
     step = command.step
     parents = outputs.state.plan.parents(step)
     near = outputs.at_hand(parents) or await outputs.fetch(parents)
+    calls = await outputs.calls.trace(command.trace) if command.trace else ()
 
     def request() -> VerifyInput:
         return VerifyInput(
@@ -158,6 +159,7 @@ async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, sp
             attempt=command.attempt,
             deadline_s=command.timeout_s,
             spending=spending,
+            calls=calls,
         )
 
     return await verdict_about(hosted.compiled, step, request, previous, hosted.checked, is_suspect=command.output is None)

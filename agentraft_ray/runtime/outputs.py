@@ -18,8 +18,6 @@ from collections import OrderedDict, abc
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
 from typing import Any, Protocol, cast
 
-from msgspec.structs import replace
-
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import Codec, decode_output, is_kept
 from agentraft_ray.checkpoint.encryption import Cipher
@@ -28,6 +26,7 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import CallRecorded, Payload, StepCommitted, TaskRecord, decode_record
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.values.annotations import UNIONS, classes_within, field_types, namespace_of, parts_of, return_type
 from agentraft_ray.values.fitting import Fitting
 from agentraft_ray.values.instances import Misfit, family_of, is_data_class, is_schema_of_others, kept_as
@@ -472,18 +471,14 @@ class RunOutputs:
         """The inner call of a step at a log position, with the bytes of its output. It waits for an unavailable store."""
         while True:
             try:
-                return await self._fetch_call(position)
+                return (await self.calls.records([position]))[0]
             except StoreUnavailable:
                 await asyncio.sleep(_STORE_PAUSE_S)
 
-    async def _fetch_call(self, position: int) -> CallRecorded:
-        record = await self.fetch_record(position)
-        if not isinstance(record, CallRecorded):
-            raise self._missing(position)
-        if record.output is None or record.output.data is not None:
-            return record
-        output = replace(record.output, data=await self.fetch_payload(record.output, position))
-        return replace(record, output=output)
+    @property
+    def calls(self) -> CallReader:
+        """The reader of the run's calls."""
+        return CallReader(self._store, self._cipher, self.state.run_id)
 
     def _opened(self, position: int, stored: bytes | None) -> Any:
         if stored is None:
@@ -585,6 +580,10 @@ class AncestorOutputs(dict[str, Any]):
     def copy(self) -> dict[str, Any]:
         """A plain dict of all of them."""
         return {name: self[name] for name in self}
+
+    def history(self) -> History:
+        """Return the committed outputs as verifiers receive them, without any changes that the step has made to this dict."""
+        return History(self._outputs, self._step, self._near)
 
     def read(self) -> None:
         """Read what was not looked up yet; from here on this is a dict like any other."""

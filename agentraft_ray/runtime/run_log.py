@@ -30,6 +30,7 @@ from agentraft_ray.protocol.messages import Ready
 from agentraft_ray.protocol.plan import Plan, StepSpec, essence_of, plan_of
 from agentraft_ray.protocol.records import (
     AttemptRejected,
+    CallRecorded,
     OwnerClaimed,
     Payload,
     Record,
@@ -48,11 +49,12 @@ __all__ = [
     "PendingAdmission",
     "RunLogs",
     "append_entry",
-    "blob_of",
+    "blobs_of",
     "changed_between",
     "conflict",
     "is_partial",
     "is_same",
+    "payloads_of",
     "run_id_of",
     "task_record",
 ]
@@ -106,12 +108,19 @@ def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:
     return forked_from is not None and meta.index <= forked_from[1]
 
 
-def blob_of(record: Record) -> bytes | None:
-    """The digest of an output that is stored beside the log, if `record` names one. A rejected one is there only if it was kept."""
-    if isinstance(record, AttemptRejected):
-        return record.certificate.output
+def payloads_of(record: Record) -> list[Payload]:
+    """Return the outputs, arguments and views in a record."""
+    if isinstance(record, CallRecorded):
+        return record.payloads
     payload = getattr(record, "output", None)
-    return payload.digest if isinstance(payload, Payload) and payload.data is None else None
+    return [payload] if isinstance(payload, Payload) else []
+
+
+def blobs_of(record: Record) -> list[bytes]:
+    """Return the digests of the blobs that a record refers to. The blob of a rejected output exists only with `keep_rejected`."""
+    if isinstance(record, AttemptRejected):
+        return [record.certificate.output]
+    return [payload.digest for payload in payloads_of(record) if payload.data is None]
 
 
 def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:

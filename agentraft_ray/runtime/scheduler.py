@@ -547,7 +547,7 @@ class Scheduler(Generic[R]):
     def _verify(self, run: R, command: Verify, now: float) -> None:
         if not run.machine.waits_for(command.call):
             return
-        verdict = _instant_verdict(run, command)
+        verdict = None if command.trace else _instant_verdict(run, command)  # a trace is read from the store
         if verdict is None:
             self.executor.verify(run, command)
             return

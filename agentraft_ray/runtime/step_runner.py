@@ -186,9 +186,16 @@ class RunningStep:
             root = root.child(b"sample %d" % self._ctx.sample)
             replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
-        execution = Execution(loop, self, self._host.recorder(), replay, compiled.limits, compiled.plan.policies.outage_timeout_s)
+        execution = Execution(
+            loop, self, self._host.recorder(), replay, compiled.limits, compiled.plan.policies.outage_timeout_s, compiled.redact
+        )
         restriction = "votes" if function.votes else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)
+
+    def note_cost(self, cost: Cost) -> None:
+        """Attribute usage that the step has charged to the call that is running, if there is one."""
+        if self._journal is not None:
+            self._journal.scope.charge(cost)
 
     def suspend(self) -> None:
         """See `HostedAttempt`."""
@@ -309,7 +316,14 @@ class RunningStep:
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
 
 
-class _Elsewhere:
+class _NoHost:
+    """The host of a context that cannot make calls."""
+
+    def note_cost(self, cost: Cost) -> None:
+        """Do nothing, because no call is running."""
+
+
+class _Elsewhere(_NoHost):
     """What the context of a step has in the place of its host in another process."""
 
     @property
@@ -317,7 +331,7 @@ class _Elsewhere:
         raise AgentRaftError("the context of a step was sent to another process, where it can call nothing: do that in the step itself")
 
 
-class _Over:
+class _Over(_NoHost):
     """What the context of a step has in the place of its host when the step is over."""
 
     @property

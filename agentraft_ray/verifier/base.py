@@ -191,6 +191,8 @@ class VerifyInput:
     `spending`; the verdict does not depend on either.
     `is_suspect`: the output is committed, and is judged again because a later step was blamed on it.
     `calls` is the trace of the step: its model calls, tool calls, effects, questions and child runs, in order.
+    If `output` is the result of a single call (``ctx.call(verify=)``), `arguments` holds that call's arguments by parameter name, and
+    `calls` holds the calls that finished before it.
     """
 
     task: Task
@@ -202,6 +204,7 @@ class VerifyInput:
     spending: Spending = field(default_factory=Spending, repr=False, compare=False)
     is_suspect: bool = False
     calls: Sequence[TracedCall] = ()
+    arguments: Mapping[str, Any] = field(default_factory=dict)
 
     @property
     def says_nothing(self) -> bool:

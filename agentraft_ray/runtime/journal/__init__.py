@@ -5,6 +5,7 @@
     execution      one execution of a step: recording and replaying outcomes, outages and suspension
     effects        effects and child runs, which must not run twice
     questions      questions and the validation of their answers
+    recording      the arguments and results that the trace of a step shows
     scopes         the paths that identify calls
     delivery       the order in which outcomes reach step code
     cancellation   holds back a cancellation until it is due

@@ -8,23 +8,28 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
-from agentraft_ray.limits import Limits
 from agentraft_ray.outages import Outage
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.protocol.messages import InnerCall
-from agentraft_ray.protocol.records import CallRecorded, ErrorInfo
+from agentraft_ray.protocol.records import CallDetails, CallRecorded, ErrorInfo
 from agentraft_ray.runtime.journal.bridges import Bridge
 from agentraft_ray.runtime.journal.execution import Backoff, Execution
 from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
+from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport, TraceSpec, encode_view
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
-from agentraft_ray.runtime.outputs import OutputType, PastType
-from agentraft_ray.runtime.sanitize import described, misfit_verdict
-from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray.runtime.outputs import AncestorOutputs, OutputType, PastType
+from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
+from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
 __all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState"]
+
+_MAX_ERROR_CHARS = 4_000
 
 
 class TrackedState(Protocol):
@@ -51,6 +56,7 @@ class CallSpec:
         waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as an error.
         passthrough: Exceptions that a framework uses to leave a call that it will enter again. They are not outcomes.
         state: The state that is recorded with the outcome and restored on replay.
+        trace: How the call appears in the trace of the step, or None if it is internal to an adapter.
     """
 
     name: str
@@ -62,6 +68,7 @@ class CallSpec:
     waits_for_outage: bool = True
     passthrough: tuple[type[BaseException], ...] = ()
     state: TrackedState | None = None
+    trace: TraceSpec | None = None
 
 
 class CallOutcome(NamedTuple):
@@ -101,6 +108,7 @@ class StepCall:
         self.spec = spec
         self.is_cancelled = False
         self.covers_effect = False  # its recorded outcome is, or encloses, an effect
+        self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._began = time.perf_counter()
 
@@ -137,7 +145,12 @@ class StepCall:
 
     def cancellation(self) -> InnerCall:
         """Return the event that records the cancellation of this call."""
-        return InnerCall(b"", "call", "cancelled", self.spec.name, self.spec.arguments, seconds=self.seconds)
+        return self.traced(InnerCall(b"", "call", "cancelled", self.spec.name, self.spec.arguments, seconds=self.seconds))
+
+    def traced(self, event: InnerCall) -> InnerCall:
+        """Return `event` with the fields that the trace shows."""
+        details = self.details and replace(self.details, cost=self.scope.cost or FREE)
+        return replace(event, details=details, is_generated=self.scope.is_generated)
 
     @property
     def seconds(self) -> float:
@@ -154,13 +167,14 @@ class StepCall:
                 output = await self.bridge.call(fn, spec.timeout_s)
                 outcome = CallOutcome(self.encode(output))
                 if spec.verify is not None:
-                    await self.bridge.on_host(_verify(spec.verify, spec, outcome.data, self.execution.host.ctx, self.execution.limits))
+                    await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - the boundary to the user's function
-            outcome = self.failed(error)
+            output, outcome = None, self.failed(error)
         finally:
             current_scope.reset(token)
+        self._describe(output, outcome)
         if outcome.error is None:
             self.execution.note_success(spec.name, is_live=True)
         return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
@@ -201,7 +215,7 @@ class StepCall:
     async def deliver(self, event: InnerCall) -> None:
         """Record the outcome of this call, and return when step code may see it."""
         execution = self.execution
-        reply = await self.bridge.on_host(execution.deliver(self.scope, event))
+        reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
         is_in_effect = any(outer.is_effect for outer in self.scope.lineage() if outer is not self.scope)
         if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
             await self.bridge.on_host(execution.stop())
@@ -212,7 +226,30 @@ class StepCall:
         if state is not None and snapshot is not None:
             await self._guarded(lambda: state.restore(snapshot))
 
+    def _describe(self, output: Any, outcome: CallOutcome) -> None:
+        """Add the view of the function's result, or the text of its error, to `details`."""
+        trace = self.spec.trace
+        if trace is None or self.details is None:
+            return
+        view, text = None, ""
+        if outcome.cause is not None:
+            report = outcome.cause.text() if isinstance(outcome.cause, ToolReport) else brief(outcome.cause, _MAX_ERROR_CHARS)
+            if report is None:
+                self.details = None
+                return
+            text = report
+        elif trace.result is not None:
+            shown = trace.result(output)
+            view, text = (None, shown.text or "error") if isinstance(shown, ErrorResult) else (encode_view(shown, outcome.data), "")
+        self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
+
     async def _produced(self) -> CallOutcome:
+        execution, trace = self.execution, self.spec.trace
+        if trace is not None:
+            arguments = execution.arguments.encode(trace.name, trace.arguments())
+            self.details, self.scope.cost = CallDetails(trace.kind, trace.name, arguments, sample=execution.host.ctx.sample), FREE
+            if trace.kind == "model":
+                self.scope.mark_generated()
         try:
             return await self.produce()
         except asyncio.CancelledError as error:
@@ -226,6 +263,8 @@ class StepCall:
         record = await self.bridge.on_host(execution.replay(self.scope.path)) if execution.is_recorded(self.scope.path) else None
         if record is None:
             return None
+        if record.is_generated:
+            self.scope.mark_generated()
         if self.covers_effect:
             execution.pin_open_calls(self.scope)
         outcome = CallOutcome.of(record)
@@ -250,8 +289,9 @@ class StepCall:
         raise failure from outcome.cause
 
 
-async def _verify(verifier: Verifier, spec: CallSpec, data: bytes, ctx: StepContext, limits: Limits) -> None:
+async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
     """Raise CallRejected unless the result passes. A verifier that fails is called a few more times, and never counts as a pass."""
+    spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
     assert spec.output_type is not None
     try:
         output = spec.output_type.decode(data, is_new=True)
@@ -262,12 +302,24 @@ async def _verify(verifier: Verifier, spec: CallSpec, data: bytes, ctx: StepCont
         return spec.fn()
 
     as_step.__annotations__["return"] = spec.output_type.annotation
-    request = VerifyInput(ctx.task, Step(spec.name, as_step), output, None, ctx.attempt, limits.verifier_timeout_s)
+    recorded = call.details and call.details.arguments
+    request = VerifyInput(
+        ctx.task,
+        Step(spec.name, as_step),
+        output,
+        ctx.outputs.history() if isinstance(ctx.outputs, AncestorOutputs) else list(ctx.outputs.items()),
+        ctx.attempt,
+        limits.verifier_timeout_s,
+        calls=await call.execution.trace(),
+        arguments=decode_output(recorded.data) if recorded and recorded.data else {},
+    )
     for attempt in range(limits.max_verifier_faults):
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
         verdict = await ask(verifier, request)
+        token = current_scope.set(None)  # the verifier's tokens did not generate the result
         ctx.add_cost(verdict.cost)
+        current_scope.reset(token)
         if verdict.kind is not VerdictKind.FAULT:
             break
     if not verdict.passed:

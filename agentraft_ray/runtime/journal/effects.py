@@ -22,7 +22,7 @@ from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray.runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray.runtime.journal.execution import Backoff, Execution, Pause
-from agentraft_ray.runtime.journal.scopes import Scope, agent_step
+from agentraft_ray.runtime.journal.scopes import Scope, agent_step, current_scope
 from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost, FaultKind
@@ -134,7 +134,12 @@ class _RunOnce(StepCall):
         """Return a journal event about this call."""
         spec = self.spec
         event = InnerCall(self.effect.id, self.kind, stage, spec.name, spec.arguments, seconds=self.seconds, path=self.scope.path, **fields)
+        event = self.traced(event)
         return event if outcome is None else replace(event, data=outcome.data, error=outcome.error, state=outcome.state)
+
+    def cancellation(self) -> InnerCall:
+        """See `StepCall.cancellation`. The trace shows the work that has started, which a cancellation does not undo."""
+        return replace(super().cancellation(), details=None)
 
     async def check_course(self) -> None:
         """Make sure that a new effect does not replace one that the step performed earlier."""
@@ -145,6 +150,10 @@ class _RunOnce(StepCall):
         """Deliver the outcome of an earlier execution. Its state is restored only if that execution was this same call."""
         outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
+        if self.details is not None and record.details is not None:
+            self.details = replace(self.details, view=record.details.view, error=record.details.error)
+        if record.is_generated:
+            self.scope.mark_generated()
         await self.deliver(self.event("reused", outcome))
         await self.restore(outcome)
         return outcome
@@ -212,6 +221,7 @@ class EffectCall(_RunOnce):
     async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
         """Record the start of the effect, run it and record its end. Return the reply instead if the effect had already begun."""
         execution, bridge, scope = self.execution, self.bridge, self.scope
+        self.details = self.details and replace(self.details, error="")  # of the previous try
         with execution.opened(bridge, scope), execution.as_effect(scope):
             reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
             if reply is None:
@@ -327,5 +337,9 @@ class ChildCall(_RunOnce):
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
             await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
         new, self._used = result.cost.less(reply.used), result.cost
+        token = current_scope.set(self.scope)
         execution.host.ctx.add_cost(new)
+        current_scope.reset(token)
+        if result.cost.tokens:
+            self.scope.mark_generated()
         return result

@@ -25,9 +25,12 @@ from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray.runtime.journal.delivery import DeliveryOrder
 from agentraft_ray.runtime.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray.runtime.journal.recording import ArgumentEncoder
 from agentraft_ray.runtime.journal.scopes import Scope
 from agentraft_ray.runtime.sanitize import described
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.runtime.traces import build_trace
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import Redact, TracedCall
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
@@ -35,6 +38,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _SUSPEND_DELAY_S = 0.02  # lets step code make its next call, so that a human sees parallel questions together
 _BUSY_IDLE_FACTOR = 15  # the idle limit is this much longer while a call is running, since that call may still request the entry
+_READ_TRACE = InnerCall(b"", "call", "began", "", b"")
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
 
@@ -105,18 +109,28 @@ class Execution:
         replay: The history to start from.
         limits: The pipeline's limits.
         outage_timeout_s: How long the run waits for an unavailable service in total.
+        redact: The hook that masks recorded arguments, or None.
 
     Attributes:
+        arguments: The encoder for the arguments of calls.
         deliveries: A counter that increases whenever a call succeeds.
         pause: The reason why the step was suspended, or None.
     """
 
     def __init__(
-        self, host: HostLoop, owner: HostedAttempt, recorder: Recorder, replay: Replay, limits: Limits, outage_timeout_s: float
+        self,
+        host: HostLoop,
+        owner: HostedAttempt,
+        recorder: Recorder,
+        replay: Replay,
+        limits: Limits,
+        outage_timeout_s: float,
+        redact: Redact | None = None,
     ) -> None:
         self.host = host
         self.recorder = recorder
         self.limits = limits
+        self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
         self.is_closed = False
         self.is_budget_spent = False
         self.deliveries = 0
@@ -142,6 +156,7 @@ class Execution:
         self._blames_results = False
         self._has_warned = False
         self._replayed_s = 0.0  # the original duration of the replayed calls
+        self._traced: dict[int, CallRecorded] = {}  # the records that `trace` has read, by log position
         self._suspension: asyncio.TimerHandle | None = None
 
     # --- calls in progress ---------------------------------------------------------------------------------------------------
@@ -250,6 +265,14 @@ class Execution:
             await self.stop()
         return record
 
+    async def trace(self) -> tuple[TracedCall, ...]:
+        """Return the calls that the step has finished so far, as the owner of the run recorded them. Runs on the host's event loop."""
+        positions = (await self.request(_READ_TRACE)).trace
+        for position in positions:
+            if position not in self._traced:
+                self._traced[position] = await self.read(position)
+        return build_trace([self._traced[position] for position in positions])
+
     def _warn_skipped(self, entry: ReplayEntry) -> None:
         if not self._has_warned:  # later differences follow from the first
             self._has_warned = True
@@ -344,8 +367,9 @@ class Execution:
                 while self._queue and batch[-1].event.stage != "began":
                     batch.append(self._queue.popleft())
                 self._sequence += 1
-                try:
-                    reply = await recorder.record(tuple(write.event for write in batch), self._owner.bill(), self._sequence)
+                events = tuple(write.event for write in batch)
+                try:  # a request for the trace writes no record, which could carry the cost
+                    reply = await recorder.record(events, FREE if events == (_READ_TRACE,) else self._owner.bill(), self._sequence)
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
@@ -552,4 +576,6 @@ def _as_reused(record: CallRecorded) -> InnerCall:
         is_delivered=True,
         is_pinned=record.is_pinned,
         state=record.state,
+        details=record.details,
+        is_generated=record.is_generated,
     )

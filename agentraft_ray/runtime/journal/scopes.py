@@ -12,6 +12,7 @@ from contextvars import ContextVar
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.journal import SEGMENT_BYTES
+from agentraft_ray.taxonomy import Cost
 
 __all__ = ["Scope", "agent_step", "current_scope"]
 
@@ -30,13 +31,17 @@ class Scope:
         is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
         is_queued: Whether this call is waiting for a thread.
         holds_thread: Whether this call blocks a thread while it waits.
+        is_generated: Whether this node is a model call, contains one, or has spent tokens.
+        cost: The usage of this call without that of the traced calls inside it, or None if this node is not in the trace.
     """
 
     __slots__ = (
         "_counts",
         "_open_calls",
+        "cost",
         "holds_thread",
         "is_effect",
+        "is_generated",
         "is_pinned",
         "is_queued",
         "is_sequential",
@@ -55,6 +60,8 @@ class Scope:
         self._open_calls = 0
         self.is_queued = False
         self.holds_thread = False
+        self.is_generated = False
+        self.cost: Cost | None = None
         self._counts: Counter[bytes] = Counter()
 
     def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
@@ -90,6 +97,21 @@ class Scope:
         finally:
             with _counting:
                 caller._open_calls -= 1
+
+    def mark_generated(self) -> None:
+        """Note that a model has contributed to the result of this node, and therefore to those of its ancestors."""
+        for scope in self.lineage():
+            scope.is_generated = True
+
+    def charge(self, cost: Cost) -> None:
+        """Attribute usage to the innermost traced call."""
+        if cost.tokens:
+            self.mark_generated()
+        with _counting:
+            for scope in self.lineage():
+                if scope.cost is not None:
+                    scope.cost += Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+                    return
 
     def lineage(self) -> Iterator[Scope]:
         """Yield this scope and then its ancestors."""

@@ -22,10 +22,12 @@ from agentraft_ray.runtime.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, request_answer
 from agentraft_ray.runtime.journal.execution import Execution
 from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
+from agentraft_ray.runtime.journal.recording import TraceSpec, bound_arguments
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import OutputType, output_types
 from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.telemetry.logs import running_step
+from agentraft_ray.trace import TraceKind
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments", "journal_of"]
@@ -74,6 +76,7 @@ class StepJournal:
         name: str | None,
         key: str | None,
         on_outage: str,
+        kind: str,
     ) -> Any:
         """See `StepContext.call`."""
         if verify is not None and not isinstance(verify, Verifier):
@@ -82,6 +85,9 @@ class StepJournal:
             )
         if on_outage not in ("wait", "raise"):
             raise TypeError(f"on_outage must be 'wait' or 'raise', got {on_outage!r}")
+        if kind not in ("tool", "model"):
+            raise TypeError(f"kind must be 'tool' or 'model', got {kind!r}")
+        short_name = name or getattr(fn, "__name__", "")
         name = _checked_name(name or _name_of(fn))
         spec = CallSpec(
             name=name,
@@ -91,6 +97,7 @@ class StepJournal:
             verify=verify,
             timeout_s=timeout_s,
             waits_for_outage=on_outage == "wait",
+            trace=_trace_of("model" if kind == "model" else "tool", short_name[:MAX_NAME_CHARS], fn, args, kwargs),
         )
         return self.invoke(self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec)
 
@@ -99,7 +106,13 @@ class StepJournal:
         name, ctx = _checked_name(name), self._ctx
         key = {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)} if keyed else {}
         arguments = digest_of_arguments((args, dict(kwargs)), name)
-        spec = CallSpec(name=name, fn=functools.partial(fn, *args, **kwargs, **key), arguments=arguments, output_type=_type_of(fn))
+        spec = CallSpec(
+            name=name,
+            fn=functools.partial(fn, *args, **kwargs, **key),
+            arguments=arguments,
+            output_type=_type_of(fn),
+            trace=_trace_of("effect", name, fn, args, kwargs),
+        )
         effect = EffectSpec(id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed)
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
@@ -112,7 +125,8 @@ class StepJournal:
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
         self._children.check(run_id, pipeline)
-        spec = CallSpec(name=run_id, fn=_no_function, arguments=arguments, output_type=output_types(pipeline)[-1])
+        trace = TraceSpec("child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs})
+        spec = CallSpec(name=run_id, fn=_no_function, arguments=arguments, output_type=output_types(pipeline)[-1], trace=trace)
         effect = EffectSpec(id=digest_of_parts(b"run", run_id.encode())[:16])
         expected = None if returns is Any else OutputType.of_annotation(returns)
         if expected is not None and expected.unkept:
@@ -145,7 +159,8 @@ class StepJournal:
         """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded as the answer and no human is asked."""
         self._check_unrestricted("ask a question")
         scope = parent.child(b"question", question.text.encode(), key, *map(str.encode, question.options))
-        spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function)
+        trace = TraceSpec("question", "ask", lambda: {"question": question.text}) if known is None else None
+        spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         return self._start(functools.partial(_QuestionCall, question_id, question, form, known), scope, spec)
 
@@ -257,6 +272,10 @@ def digest_of_arguments(arguments: Any, name: str) -> bytes:
         place = str(error).replace("output[0]", "args", 1).replace("output[1]", "kwargs", 1)
         message = f"call {name!r}: {place}. Pass only the arguments that identify the call, and bind the others in a function with name=."
         raise OutputNotEncodable(message, field=error.field) from None
+
+
+def _trace_of(kind: TraceKind, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> TraceSpec:
+    return TraceSpec(kind, plain_text(name), functools.partial(bound_arguments, fn, args, kwargs))
 
 
 def _no_function() -> None:

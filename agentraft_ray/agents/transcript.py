@@ -1,0 +1,101 @@
+"""Describes the model calls and tool calls of an agent for the trace of its step, in a form that is the same for every framework."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal, NamedTuple
+
+from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec
+from agentraft_ray.trace import TraceKind
+
+__all__ = ["Message", "ModelView", "Response", "Transcript", "text_of", "tool_trace"]
+
+Message = tuple[Literal["system", "user", "assistant"], str]
+"""The role and text of a message. The text of an assistant's message is not read."""
+
+Response = tuple[str, Iterable[tuple[str, Any]]]
+"""The text of a model's response, and the name and arguments of each tool call in it."""
+
+
+class ModelView(NamedTuple):
+    """A model call as an adapter describes it.
+
+    Attributes:
+        instructions: The system prompts that are not part of `messages`.
+        messages: The conversation without tool results, latest message first. It should be lazy, since only the new part is read.
+        response: Converts the recorded response.
+    """
+
+    instructions: Iterable[str | None]
+    messages: Iterable[Message]
+    response: Callable[[Any], Response]
+
+
+class Transcript:
+    """Finds the messages that are new in each model call of one agent run, at a cost that does not grow with the conversation.
+
+    Attributes:
+        has_begun: Whether the run has made a model call. The first call also records the history that the run started with.
+    """
+
+    def __init__(self, encoder: ArgumentEncoder) -> None:
+        self.has_begun = False
+        self._encoder = encoder
+        self._instructions: set[int] = set()  # hashes, because instructions can differ in every turn
+
+    def model_trace(self, name: str, view: ModelView) -> TraceSpec:
+        """Return the description of the run's next model call. Call this for replayed calls too."""
+        messages = [{"role": role, "content": text} for role, text in self._new_messages(view) if text]
+
+        def result(recorded: Any) -> dict[str, Any]:
+            text, tool_calls = view.response(recorded)
+            calls = [{"name": tool, "arguments": self.masked(tool, given)} for tool, given in tool_calls]
+            return {"content": text, "tool_calls": calls}
+
+        return TraceSpec("model", name, lambda: {"messages": messages}, result)
+
+    def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
+        """Return the arguments of a tool call by parameter name, as they may be recorded."""
+        return dict(self._encoder.masked(tool, _by_name(arguments)))
+
+    def _new_messages(self, view: ModelView) -> list[Message]:
+        new: list[Message] = []
+        is_continued = False
+        for message in view.messages:
+            if message[0] != "assistant":
+                new.append(message)
+            elif self.has_begun:
+                is_continued = True
+                break
+        instructions = [text for text in view.instructions if text and not (is_continued and hash(text) in self._instructions)]
+        self._instructions.update(map(hash, instructions))
+        self.has_begun = True
+        return [*(("system", text) for text in instructions), *reversed(new)]
+
+
+def tool_trace(tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool) -> TraceSpec:
+    """Return the description of a tool call. `result` converts the recorded result to the value that the model sees."""
+    kind: TraceKind = "effect" if is_effect else "tool"
+    return TraceSpec(kind, tool, lambda: _by_name(arguments), result)
+
+
+def text_of(content: Any) -> str:
+    """Return the text of a message's content: a string, or a list of strings and parts with a "text" key. Files are omitted."""
+    if isinstance(content, str):
+        return content
+    parts = content if isinstance(content, (list, tuple)) else ()
+    texts = (part.get("text") if isinstance(part, Mapping) else part for part in parts)
+    return "\n".join(text for text in texts if isinstance(text, str))
+
+
+def _by_name(arguments: Any) -> Mapping[str, Any]:
+    """Return the arguments of a tool call, which may be JSON text, by parameter name. Any other value has the name "input"."""
+    if isinstance(arguments, str) and arguments.lstrip().startswith("{"):
+        try:
+            arguments = json.loads(arguments)
+        except (ValueError, RecursionError):
+            return {"input": arguments}
+    if isinstance(arguments, Mapping):
+        return arguments
+    return {} if arguments is None or (isinstance(arguments, str) and not arguments) else {"input": arguments}
