@@ -81,6 +81,8 @@ class RunMachine(Run):
                     calls.called_late(self, event)
             else:
                 rule(self, attempt, event)
+                if attempt.calls and not self._records and self.late is FREE and self.state.parked is None:
+                    return  # the attempt is still in flight, and nothing else has changed
         elif type(event) is CommandReceived:
             self._take_command(event)
         else:

@@ -246,6 +246,7 @@ class Scheduler(Generic[R]):
         # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
         self._asked: dict[int, tuple[Call, R]] = {}
         self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
+        self._events: list[tuple[R, AnyEvent]] = []  # for the next round of `advance`
         self._recorded = 0
         self._timers: list[tuple[float, str]] = []
         self._seen_at = 0.0
@@ -275,6 +276,7 @@ class Scheduler(Generic[R]):
 
     def take(self, run_id: str, commands: Iterable[Command]) -> None:
         """Commands from outside have come for a run."""
+        self._deliver()
         run = self.runs.get(run_id)
         if run is None:
             return
@@ -294,6 +296,7 @@ class Scheduler(Generic[R]):
 
     def release(self, run: R) -> None:
         """Release one run: its work is stopped, and its log says that it waits for an owner."""
+        self._deliver()
         now = self.clock()
         try:
             self._drain(run, now)
@@ -344,14 +347,28 @@ class Scheduler(Generic[R]):
                 event = _noted(run, step, event)
             elif type(event) is StepRaised and event.outage is not None and known.has_returned:
                 event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
-            run.machine.feed(event, self.clock())
+            self._events.append((run, event))
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self._broke(run, error)
-        self._due[run] = None
+
+    def _deliver(self) -> None:
+        """Feed the queued events to their machines. Call this before anything that can end a run, because events carry costs."""
+        events, self._events = self._events, []
+        now = self.clock()
+        for run, event in events:
+            try:
+                if not run.is_gone:
+                    run.machine.feed(event, now)
+                    self._due[run] = None
+                elif type(event) is PermitGranted:
+                    run.hosted.breakers.settle(event.permit, "released", now)
+            except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                self._broke(run, error)
 
     def record(self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
         """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
         else."""
+        self._deliver()
         if run.is_gone or not run.machine.waits_for(event.call):
             done.set_result(None)
         else:
@@ -365,10 +382,9 @@ class Scheduler(Generic[R]):
     def permitted(self, event: PermitGranted | PermitDenied) -> None:
         """The breaker itself has answered."""
         run = self._asked.pop(id(event.call), (None, None))[1]
-        if run is not None and run.is_gone and isinstance(event, PermitGranted):
-            run.hosted.breakers.settle(event.permit, "released", self.clock())
-        elif run is not None:
-            self.answered(run, event, -1)
+        if run is not None:
+            self._events.append((run, event))
+            self.advance()
 
     def append(self, run: R) -> None:
         """Queue the append that a run is ready for."""
@@ -407,6 +423,7 @@ class Scheduler(Generic[R]):
 
     def tick(self) -> None:
         """Time has passed."""
+        self._deliver()
         now = self._seen_time()
         if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:  # most of them are of runs that are over
             runs = self.runs
@@ -453,8 +470,13 @@ class Scheduler(Generic[R]):
         self.advance()
 
     def advance(self) -> None:
-        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most."""
-        while self._due:
+        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
+
+        All runs go through each stage together, which takes less CPU than advancing one run after another.
+        """
+        while self._due or self._events:
+            if self._events:
+                self._deliver()
             due, self._due = self._due, {}
             has_appends = False
             for run in due:
@@ -525,11 +547,11 @@ class Scheduler(Generic[R]):
             elif kind is AcquirePermit:
                 answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
                 if answer is not None:
-                    machine.feed(answer, now)
+                    self._events.append((run, answer))
                 else:
                     self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
             elif kind is Verify:
-                self._verify(run, command, now)  # type: ignore[arg-type]
+                self._verify(run, command)  # type: ignore[arg-type]
             elif kind is ShutScope:
                 breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
@@ -544,7 +566,7 @@ class Scheduler(Generic[R]):
         if event is not None:
             run.machine.feed(event, now)
 
-    def _verify(self, run: R, command: Verify, now: float) -> None:
+    def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
         verdict = None if command.trace else _instant_verdict(run, command)  # a trace is read from the store
@@ -553,7 +575,7 @@ class Scheduler(Generic[R]):
             return
         if run.trace is not None:
             run.trace.asked(command)
-        run.machine.feed(_noted(run, command.step, VerdictReturned(command.call, verdict)), now)
+        self._events.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict))))
 
 
 def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:

@@ -16,7 +16,8 @@ from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted, StepReturned
+from agentraft_ray.protocol.machine import RunMachine
+from agentraft_ray.protocol.messages import AcquirePermit, AnyEvent, PermitDenied, PermitGranted, StepReturned, VerdictReturned
 from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
@@ -289,4 +290,32 @@ def test_a_run_that_is_adopted_with_a_cancellation_announces_no_step() -> None:
     scheduler.adopt(live, [cancel_command("ann")])
     store_all(scheduler)
     assert announced == ["command_taken", "run_failed"]
+    assert not workers.sent
+
+
+@pytest.mark.parametrize("listening", [False, True])
+def test_step_takes_one_path_with_and_without_listener(listening: bool) -> None:
+    events: list[type] = []
+
+    class Recording(RunMachine):
+        def feed(self, event: AnyEvent, now: float) -> None:
+            events.append(type(event))
+            super().feed(event, now)
+
+    scheduler, live, workers = with_closed_breakers(Step("a", say))
+    live.machine = Recording(live.state, listening=listening)
+    scheduler.adopt(live)
+    reply_to_all(scheduler, workers)
+    assert events == [PermitGranted, StepReturned, VerdictReturned]
+    assert live.state.committed == 1
+
+
+def test_queued_permit_of_a_dropped_run_is_released() -> None:
+    hosted, workers = Hosted(), Requests()
+    scheduler, live = scheduler_of(workers), run(hosted, "run")
+    scheduler.adopt(live)
+    scheduler.feed(live, PermitGranted(hosted.breakers.asked[0].call, "permit"), -1)
+    scheduler.drop(live)
+    scheduler.advance()
+    assert hosted.breakers.settled == [("permit", "released")]
     assert not workers.sent
