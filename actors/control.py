@@ -19,6 +19,7 @@ import msgspec
 from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.tls import CertificateAuthority
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.telemetry.logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
@@ -232,7 +233,7 @@ class ControlledActor:
     async def flush(self) -> None:
         """Export the pending spans and metrics of this process, which is about to end: Ray gives actors no shutdown hook."""
         if self._observer is not None:
-            await asyncio.to_thread(self._observer.flush)
+            await runtime_threads.run(self._observer.flush)
 
     # --- for subclasses ----------------------------------------------------------------------------------------------------
 

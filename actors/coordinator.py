@@ -130,7 +130,7 @@ class Inboxes:
 
 _log = logging.getLogger("agentraft_ray")
 
-_CREDITS_MAX = 2_000  # requests that this coordinator has at one worker
+_CREDITS_MAX = 50_000  # requests that this coordinator has at one worker
 _RESERVED_CREDITS_MAX = 1  # the same for one that does one step at a time, so that the next step goes to the first free worker
 _GC_THRESHOLD = 50_000  # a coordinator holds many live objects, which every collection would visit
 
@@ -145,7 +145,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     store: StoreSpec
     groups: dict[str, list[str]]
     verifiers: list[str]
-    max_runs: int = 20_000
+    max_runs: int = 50_000
     encryption_key: str = ""
     limits: Limits = Limits()
 
@@ -391,8 +391,9 @@ class CoordinatorActor(ControlledActor):
     def _pool(self, group: str, workers: list[str]) -> Pool:
         peers = [self._make_peer(name) for name in workers]
         max_credits = _RESERVED_CREDITS_MAX if group else _CREDITS_MAX
+        advice = "Raise the cluster setting max_group_workers." if group else "Raise the cluster setting workers or verifiers."
         return Pool(
-            self._client, peers, self.pipelines.definition, self._replied, self._lost, max_credits=max_credits,
+            self._client, peers, self.pipelines.definition, self._replied, self._lost, max_credits=max_credits, advice=advice,
             timings=self.timings, is_late=self.lease.is_late, good_for_s=self.settings.limits.lease_ttl_s / 2, confirm=self.lease.confirm,
         )  # fmt: skip
 

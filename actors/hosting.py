@@ -14,6 +14,7 @@ from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, SessionChanged, StepRequest, decode, encode
 from agentraft_ray.actors.rpc.server import ClientQueue, LongPollServer
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
@@ -301,7 +302,7 @@ class LongPollActor(ControlledActor):
         self.at_work()
         async with self._loading:
             try:
-                compiled = await asyncio.to_thread(self._load, definition)  # it imports, which may take its time
+                compiled = await runtime_threads.run(self._load, definition)  # it imports, which may take its time
             except AgentRaftError as error:
                 return encode(Loaded(b"", type(error).__name__, str(error)))
             except Exception as error:  # noqa: BLE001 - the boundary to the user's code: importing it runs it
@@ -473,7 +474,7 @@ class LongPollActor(ControlledActor):
 
     async def _read(self, read: Callable[[], T]) -> T:
         """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
-        return await self._in_time(asyncio.to_thread(read))
+        return await self._in_time(runtime_threads.run(read))
 
     async def _in_time(self, read: Awaitable[T]) -> T:
         try:

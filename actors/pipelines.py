@@ -14,6 +14,7 @@ from agentraft_ray.actors.rpc.messages import Loaded, decode
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
 from agentraft_ray.protocol.plan import Plan
@@ -142,7 +143,7 @@ class LoadedPipelines:
 
     async def load(self, definition: bytes) -> LoadedPipeline:
         """Load a definition, and keep nothing of it yet. Raises what loading it raises."""
-        hosted = await asyncio.to_thread(LoadedPipeline, definition)
+        hosted = await runtime_threads.run(LoadedPipeline, definition)
         return self._known.get(hosted.identity, hosted)
 
     async def keep(self, hosted: LoadedPipeline) -> None:
@@ -169,7 +170,7 @@ class LoadedPipelines:
             )
         path = _decoded(definition).pipeline
         try:
-            hosted = await asyncio.to_thread(LoadedPipeline, definition)
+            hosted = await runtime_threads.run(LoadedPipeline, definition)
         except AgentRaftError:
             raise
         except Exception as error:

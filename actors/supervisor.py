@@ -32,7 +32,7 @@ class ChildSpec:
     unresponsive_timeout_s: float = 20.0  # without a pong, or with a work loop that late: it is blocked
     back_off_s: float = 5.0
     back_off_max_s: float = 300.0
-    max_overdue_threads: int | None = None  # more abandoned threads than this: it is replaced
+    max_overdue_threads: int | None = None  # it is replaced when its abandoned threads outnumber both this and its running sync steps
     drain_s: float = 60.0  # how long a child that is replaced may finish what it has
 
     def __post_init__(self) -> None:
@@ -145,7 +145,7 @@ def _replaced_if_overdue(
     """A thread that overran its time cannot be ended, only its process: it finishes what else it has, then it goes."""
     if child.draining_since_s is None:
         overdue = _figure(figures, "overdue_threads")
-        if spec.max_overdue_threads is None or overdue <= spec.max_overdue_threads:
+        if spec.max_overdue_threads is None or overdue <= max(spec.max_overdue_threads, _figure(figures, "step_threads")):
             return child, ()
         return replace(child, draining_since_s=now_s), (Drain(f"{overdue:.0f} threads run past their time-out"),)
     busy = _figure(figures, "running") + _figure(figures, "queued") if figures is not None else 1.0

@@ -18,6 +18,7 @@ import msgspec
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LongPollActor, Request
 from agentraft_ray.actors.rpc.messages import EngineState, Reply, Score, Scored, decode, encode
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm.process import EngineProcess
@@ -78,7 +79,7 @@ class VLLMVerifierActor(LongPollActor):
         self._draining = True
         engine, self._engine = self._engine, None
         if engine is not None:
-            await asyncio.to_thread(engine.close)
+            await runtime_threads.run(engine.close)
 
     # --- one request -----------------------------------------------------------------------------------------------------------
 

@@ -28,9 +28,9 @@ from agentraft_ray.protocol.messages import Call, CallAcknowledged, InnerCall, S
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import ChildRuns
+from agentraft_ray.runtime.child_runs import ChildDefinitions, ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.event_loop import EventLoopThread, give_threads
+from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.runtime.lending import lenders
 from agentraft_ray.runtime.sanitize import described, traceback_of
@@ -45,17 +45,18 @@ __all__ = ["WorkerActor", "WorkerSettings"]
 class LentSlots:
     """Belongs to the worker's loop."""
 
-    def __init__(self, jobs: TaskPool, threads: StepThreads) -> None:
+    def __init__(self, jobs: TaskPool, runner_of: Callable[[CompiledPipeline], StepRunner]) -> None:
         self._jobs = jobs
-        self._threads = threads
-        self._lent: dict[Request, bool] = {}  # the value: whether its thread was released, too
+        self._runner_of = runner_of
+        self._lent: dict[Request, StepThreads | None] = {}  # the value is set if a thread slot was released, too
 
     def lend(self, request: Request) -> None:
         """The step of this request waits for another run: the next one may begin."""
         running = request.running
-        has_thread = self._lent[request] = isinstance(running, RunningStep) and not running.is_async
-        if has_thread:
-            self._threads.lend_room()
+        has_thread = isinstance(running, RunningStep) and not running.is_async
+        threads = self._lent[request] = self._runner_of(request.definition).threads if has_thread else None
+        if threads is not None:
+            threads.lend_room()
         request.client_queue.put(StepWaits(request.ask.ticket, True))
         self._jobs.leave_slot()
 
@@ -63,8 +64,8 @@ class LentSlots:
         """It continues or has ended; does nothing if it has released nothing."""
         if request not in self._lent:
             return
-        if self._lent.pop(request):
-            self._threads.take_room_back()
+        if (threads := self._lent.pop(request)) is not None:
+            threads.take_room_back()
         self._jobs.take_slot()
         if not request.is_settled:
             request.client_queue.put(StepWaits(request.ask.ticket, False))
@@ -127,7 +128,6 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
     store: bytes | None = None
     slots: int | None = None
-    max_step_threads: int = 32
     hold_s: float = 2.0
     max_payload_bytes: int = 8 * 1024 * 1024
     encryption_key: bytes | None = None
@@ -185,13 +185,13 @@ class WorkerActor(LongPollActor):
         self._wrap = chosen.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
         self._coordinators: dict[str, Peer] = {}
-        self._threads = StepThreads(chosen.max_step_threads)
-        self._runner = StepRunner(self._threads, chosen.max_payload_bytes)
+        self._max_payload_bytes = chosen.max_payload_bytes
+        self._child_definitions = ChildDefinitions()
+        self._runners: dict[bytes, StepRunner] = {}  # by definition, because each has its own `max_step_threads`
         self._ends_after_s = chosen.ends_after_s
         self._leave = leave
-        self._lent = LentSlots(self._jobs, self._threads)
+        self._lent = LentSlots(self._jobs, self._runner_of)
         lenders.add(self)
-        self._has_threads = False
         self._is_doomed = False  # a step has overrun its time, and may not have stopped
 
     async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
@@ -202,9 +202,6 @@ class WorkerActor(LongPollActor):
 
     def begin(self, request: Any) -> Awaitable[StepReturned | StepRaised]:
         """Accept a step; the result runs it."""
-        if not self._has_threads:  # the constructor does not run on the event loop
-            self._has_threads = True
-            give_threads(asyncio.get_running_loop())
         work = self._begun(request)
         return self._in_span(semantics.EXECUTE, request, work, _flaw) if request.ask.trace else work
 
@@ -218,6 +215,22 @@ class WorkerActor(LongPollActor):
         if work.task is None or None in near.values():
             return self._run_with_fetched(request, outputs)
         return self._run(request, work.task, near, outputs)  # type: ignore[arg-type]
+
+    def _runner_of(self, compiled: CompiledPipeline) -> StepRunner:
+        """Return the runner of a definition. Creating one drops the unused runners of definitions that have been evicted."""
+        runner = self._runners.get(compiled.identity)
+        if runner is None:
+            self._runners = {
+                identity: other
+                for identity, other in self._runners.items()
+                if identity in self._definitions or other.threads.active or other.threads.overdue
+            }
+            threads = StepThreads(compiled.limits.max_step_threads)
+            runner = self._runners[compiled.identity] = StepRunner(threads, self._max_payload_bytes, self._child_definitions)
+        return runner
+
+    def _overdue_threads(self) -> int:
+        return sum(runner.threads.overdue for runner in list(self._runners.values()))
 
     def _ask(self, client: str, run_id: str, step: int) -> bytes:
         """Get an output of the run from the coordinator of a request; blocks."""
@@ -266,7 +279,9 @@ class WorkerActor(LongPollActor):
         self, request: OpenStep, task: TaskRecord, near: dict[int, bytes], outputs: LoggedOutputs
     ) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.ask
-        running = request.running = self._runner.prepare(work.command, request.definition, work.run_id, task, outputs, near, request)
+        running = request.running = self._runner_of(request.definition).prepare(
+            work.command, request.definition, work.run_id, task, outputs, near, request
+        )
         if self._ends_after_s is None or running.timeout_s is None:
             return running.run()
         return self._watched(running, self._ends_after_s)
@@ -280,7 +295,7 @@ class WorkerActor(LongPollActor):
                 if stopped.wait(left_s):
                     return
             # The thread of a suspended or cancelled step usually ends soon after it. By now, another step may be running here.
-            if not returned.is_set() or self._threads.overdue or self._is_doomed:
+            if not returned.is_set() or self._overdue_threads() or self._is_doomed:
                 self._leave(1)
 
         threading.Thread(target=watch, name="agentraft step watchdog", daemon=True).start()
@@ -288,7 +303,7 @@ class WorkerActor(LongPollActor):
             return await running.run()
         finally:
             returned.set()
-            if not self._threads.overdue:
+            if not self._overdue_threads():
                 stopped.set()
                 self._is_doomed = False
 
@@ -352,7 +367,8 @@ class WorkerActor(LongPollActor):
         self._end(request, Answered(request.ask.ticket, running.ended()))
 
     def _figures(self) -> Figures:
-        return super()._figures() | {"overdue_threads": self._threads.overdue}
+        active = sum(runner.threads.active for runner in list(self._runners.values()))
+        return super()._figures() | {"overdue_threads": self._overdue_threads(), "step_threads": active}
 
 
 class AskedOutputs(LoggedOutputs):

@@ -1,41 +1,36 @@
-"""Functions that may block, or may be async: how an event loop calls them."""
+"""Calls blocking functions from an event loop. User code and the runtime have separate threads, so neither can starve the other."""
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-import contextvars
 import functools
 import inspect
-import threading
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["in_thread", "is_async"]
+from agentraft_ray.thread_pool import ThreadPool
+
+__all__ = ["default_executor", "in_thread", "is_async", "runtime_threads", "user_threads"]
+
+_MAX_RUNTIME_THREADS = 256
+_MAX_EXECUTOR_THREADS = 10_000  # Linux runs out of memory maps at about 30,000 threads in a process
+
+runtime_threads = ThreadPool("agentraft-runtime", _MAX_RUNTIME_THREADS, "The store or Ray may be slow to respond.")
+"""The threads for the runtime's own blocking work, such as store reads, imports and calls to Ray."""
+
+user_threads = ThreadPool("agentraft-user")
+"""The threads for steps, verifiers and other user code. Callers limit their own concurrency."""
+
+
+def default_executor() -> ThreadPool:
+    """Return a default executor for an event loop that AgentRaft owns. It serves `asyncio.to_thread` in user code."""
+    return ThreadPool("asyncio.to_thread", _MAX_EXECUTOR_THREADS, "Add workers, or use an async client.")
 
 
 async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
-    """The result of a function that may block, run in its own thread, which ends with it; async ones are simply awaited.
-
-    Cancelling stops the waiting, not the thread. The thread is a daemon: a call that hangs does not keep the program alive.
-    """
+    """Return the result of a sync or async function of a step or verifier. A sync function runs in one of `user_threads`."""
     if is_async(function):
         return await function(*arguments)
-    outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
-    context = contextvars.copy_context()
-
-    def work() -> None:
-        if not outcome.set_running_or_notify_cancel():
-            return
-        try:
-            result = context.run(function, *arguments)
-        except BaseException as problem:  # noqa: BLE001 - carried to the waiting coroutine
-            outcome.set_exception(problem)
-        else:
-            outcome.set_result(result)
-
-    threading.Thread(target=work, name="agentraft-verifier", daemon=True).start()
-    result = await asyncio.wrap_future(outcome)
+    result = await user_threads.run(function, *arguments)
     return await result if inspect.isawaitable(result) else result
 
 

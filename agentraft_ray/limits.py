@@ -113,7 +113,7 @@ class Limits:
     max_step_calls: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
     replay_idle_s: float = 2.0  # how long a replay waits for the step to request the next recorded call before skipping it
     outage_retry_s: float = 60.0  # how long a call retries an unavailable service in place before its step is suspended
-    max_step_threads: int = 32  # threads for sync steps; a hanging one keeps its place
+    max_step_threads: int = 4_096  # concurrent sync steps of a pipeline in each process or worker; a hanging step keeps its slot
     max_remembered_runs: int = 10_000  # unfinished runs of which a coordinator knows how far their logs had come
     mirror_wait_s: float = 5.0  # how long a user's own checkpoint store may take to follow one append
     max_cached_outputs_bytes: int = 1024 * 1024  # outputs of one run kept in memory; older ones are read from the store

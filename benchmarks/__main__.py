@@ -12,6 +12,7 @@ from agentraft_ray.extras import require_extra
 
 PROGRAMS = {
     "faults": "What does the layer buy where agents and verifiers err? (default)",
+    "concurrency": "How many steps can be in progress at the same time?",
     "million": "Does a run of a million dependent steps end without an error?",
     "chaos": "Does everything hold while processes are killed?",
     "overhead": "What does a verified, durable step cost in one process?",
@@ -71,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _usage() -> str:
-    return _USAGE.format(programs="\n".join(f"  {name:<11}{question}" for name, question in PROGRAMS.items()))
+    return _USAGE.format(programs="\n".join(f"  {name:<12}{question}" for name, question in PROGRAMS.items()))
 
 
 if __name__ == "__main__":

@@ -81,11 +81,7 @@ class Cluster(ClusterClient):
         deployed: Deployment | None = None
         cluster: Self | None = None
         try:
-            if (
-                chosen.verifiers is None and ray_session.has_several_nodes()
-            ):  # nothing is committed while the only one is lost with its node
-                two = chosen.model_copy(update={"verifiers": 2})
-                chosen = two if ray_session.has_room(two) else chosen
+            chosen = ray_session.sized(chosen)
             spec = coordinator_settings(chosen)
             ray_session.check_room(chosen, spec)
             deployed = Deployment(chosen, spec)

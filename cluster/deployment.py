@@ -31,6 +31,7 @@ from agentraft_ray.actors.verifier import VerifierSettings
 from agentraft_ray.actors.vllm import VLLMSettings
 from agentraft_ray.actors.wiring import cluster_store
 from agentraft_ray.actors.worker import WorkerSettings
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.autoscaler import Figures, Groups
@@ -89,7 +90,7 @@ class RayActorFactory:
 
     async def is_gone(self, name: str) -> bool:
         """See `ActorFactory.is_gone`."""
-        return await asyncio.to_thread(ray_calls.is_dead, name)
+        return await runtime_threads.run(ray_calls.is_dead, name)
 
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
         """See `ActorFactory.stats`."""
@@ -106,7 +107,7 @@ class RayActorFactory:
 
     async def kill(self, name: str, restart: bool) -> None:
         """See `ActorFactory.kill`."""
-        await asyncio.to_thread(ray_calls.stop, name, restart=restart)
+        await runtime_threads.run(ray_calls.stop, name, restart=restart)
 
     async def create(self, spec: ChildSpec) -> None:
         """See `ActorFactory.create`. The first child is made before the others: with its name, a program has the deployment.
@@ -132,7 +133,7 @@ class RayActorFactory:
         demands: dict[str, Any] = {"num_cpus": place.num_cpus, "num_gpus": place.num_gpus, "resources": place.resources}
         args = (place.role, spec.name, place.args(), self._authority)
         create = partial(options.create, *args, **demands, node_id=place.node_id, observing=place.observing)
-        self._handles[spec.name] = await asyncio.to_thread(ray_calls.start, spec.name, create)
+        self._handles[spec.name] = await runtime_threads.run(ray_calls.start, spec.name, create)
 
     def without_place(self) -> dict[str, str]:
         """The actors that no node has room for, and what each of them claims; blocks. Raises AgentRaftError where Ray does not say."""
@@ -523,7 +524,7 @@ class Deployment:
         while True:
             await asyncio.sleep(_PLACES_EVERY_S)
             try:
-                found = await asyncio.to_thread(self._actor_factory.without_place)
+                found = await runtime_threads.run(self._actor_factory.without_place)
             except AgentRaftError as error:
                 _log.debug("%s", error)
                 continue
@@ -564,7 +565,7 @@ async def _until_gone(pids: list[int]) -> None:
     """Wait for processes of this machine to end, a few seconds at most."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _GONE_S
-    while loop.time() < deadline and await asyncio.to_thread(_any_alive, pids):  # noqa: ASYNC110 - there is no notification
+    while loop.time() < deadline and await runtime_threads.run(_any_alive, pids):  # noqa: ASYNC110 - there is no notification
         await asyncio.sleep(_POLL_S)
 
 

@@ -9,7 +9,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import ray
@@ -34,11 +34,10 @@ __all__ = [
     "address",
     "auth_mode",
     "check_room",
+    "default_workers",
     "describe",
     "has_gpus",
     "has_no_process",
-    "has_room",
-    "has_several_nodes",
     "is_running",
     "join",
     "join_named",
@@ -47,11 +46,13 @@ __all__ = [
     "missing_resources",
     "node_id",
     "peer",
+    "sized",
     "start_or_join",
     "stop",
     "unplaced_requests",
 ]
 
+_MAX_DEFAULT_WORKERS = 8
 _CONNECT_S = 5.0
 _FREED_S = 5.0
 _POLL_S = 0.1
@@ -189,10 +190,24 @@ def actor_names(deployment: str) -> list[str]:
     return sorted(name for name in ours if not deployment or name.startswith(f"{deployment}/"))
 
 
-def has_room(settings: ClusterSettings) -> bool:
-    """Whether as many CPUs are free as a deployment asks for."""
-    free: float = ray.available_resources().get("CPU", 0.0)
-    return _cpus_of(settings) <= free
+def sized(settings: ClusterSettings) -> ClusterSettings:
+    """Return the settings with default numbers of workers and verifiers that fit the free CPUs of the Ray cluster."""
+    free = [node["CPU"] for node in ray_state.available_resources_per_node().values() if node.get("CPU")]
+    if settings.workers is None:
+        settings = settings.model_copy(update={"workers": default_workers(settings, free)})
+    if settings.verifiers is None and _has_several_nodes():  # nothing is committed while the only verifier's node is down
+        two = settings.model_copy(update={"verifiers": 2})
+        return two if _cpus_of(two) <= sum(free) else settings
+    return settings
+
+
+def default_workers(settings: ClusterSettings, free_cpus: Sequence[float]) -> int:
+    """Return one worker per free CPU, from 1 to 8, but no more than fit beside the verifiers. `free_cpus` has one entry per node."""
+    workers = min(_MAX_DEFAULT_WORKERS, int(sum(free_cpus)))
+    if settings.worker_cpus:
+        beside_verifiers = int((sum(free_cpus) - settings.verifier_count * settings.verifier_cpus) / settings.worker_cpus)
+        workers = min(workers, beside_verifiers, sum(int(cpus / settings.worker_cpus) for cpus in free_cpus))
+    return max(1, workers)
 
 
 def check_room(settings: ClusterSettings, spec: CoordinatorSettings) -> None:
@@ -232,7 +247,7 @@ def may_place_verifiers_first(settings: ClusterSettings) -> bool:
     return sum(int((cpus - share) / max(settings.worker_cpus, 0.0001)) for cpus in free if cpus >= share) >= settings.worker_count
 
 
-def has_several_nodes() -> bool:
+def _has_several_nodes() -> bool:
     """Whether more than one living node has CPUs."""
     return len([node for node in ray.nodes() if node["Alive"] and node["Resources"].get("CPU")]) > 1
 

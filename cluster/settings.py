@@ -130,7 +130,9 @@ class ClusterSettings(LayeredSettings):
 
     name: str = Field("default", description="of the deployment; several of them can share a Ray cluster")
     coordinators: int = Field(1, ge=1, le=256, description="coordinator actors; runs are spread over them by their ids")
-    workers: int | None = Field(None, ge=1, description="workers for steps that ask for no resources; default: one per CPU, at most 8")
+    workers: int | None = Field(
+        None, ge=1, description="workers for steps that ask for no resources; default: one per free CPU of Ray, at most 8"
+    )
     worker_cpus: float = Field(0.5, ge=0, description="CPUs that each of those claims")
     group_workers: int = Field(1, ge=1, description="workers for each group of steps that ask for resources of their own, at the least")
     max_group_workers: int | None = Field(None, ge=1, description="as many of them at the most, while steps wait for one; default: no more")
@@ -157,7 +159,7 @@ class ClusterSettings(LayeredSettings):
         300.0, gt=0, description="the same for workers and verifiers, whose loops a step may block for a while"
     )
     max_restarts: int = Field(10, ge=1, description="restarts of one actor in a minute; one that needs more is left alone for a while")
-    max_runs: int = Field(20_000, ge=1, description="runs that one coordinator holds at a time; further ones wait to be admitted")
+    max_runs: int = Field(50_000, ge=1, description="runs that one coordinator holds at a time; further ones wait to be admitted")
     colocate_control_plane: bool = Field(
         True, description="keep the store actor, the breaker and the coordinators on the node of this program, with which they end anyway"
     )
@@ -178,8 +180,8 @@ class ClusterSettings(LayeredSettings):
 
     @property
     def worker_count(self) -> int:
-        """Workers of the group without resources."""
-        return self.workers or min(8, max(1, os.cpu_count() or 1))
+        """The number of general workers. `Cluster.launch` first replaces a missing `workers` with a number that fits Ray."""
+        return self.workers or 1
 
     @property
     def verifier_count(self) -> int:

@@ -33,6 +33,7 @@ from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.messages import StepRaised, VerdictReturned
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
+from agentraft_ray.throttled_log import ThrottledWarning
 
 __all__ = ["Pool"]
 
@@ -74,6 +75,7 @@ class Pool:
         on_lost: Callable[[Sequence[Any]], None],
         *,
         max_credits: int = 2_000,
+        advice: str = "",
         timings: Timings | None = None,
         is_late: Callable[[], bool] = lambda: False,
         good_for_s: float = 0.0,
@@ -88,6 +90,8 @@ class Pool:
         self.on_replies = on_replies
         self.on_lost = on_lost
         self.max_credits = max_credits
+        self._advice = advice  # the end of the warning that every peer is full
+        self._queueing = ThrottledWarning()
         self.queue: deque[AnyRequest] = deque()
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
@@ -197,6 +201,9 @@ class Pool:
                 break
             part = max(-(-len(self.queue) // (len(free) - number)), QUICK_BATCH_MIN if self._are_quick else 1)
             peer.push([self.queue.popleft() for _ in range(min(part, len(self.queue), BATCH_MAX, peer.room))])
+        if self.queue and self._peers and all(peer.room <= 0 for peer in self._peers):
+            message = "Steps are waiting because %s and all similar actors are full (%d requests each). %s"
+            self._queueing.log(message, self._peers[0].name, self.max_credits, self._advice)
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._gathered)

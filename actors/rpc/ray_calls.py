@@ -5,7 +5,6 @@ Every exception of Ray ends here: a call either answers or raises PeerLost.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable
 from typing import Any
@@ -16,6 +15,7 @@ from ray.exceptions import RayError, RayTaskError
 from agentraft_ray.actors.rpc.connection import SocketPeer
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "is_dead", "ray_peer", "start", "stop"]
@@ -56,7 +56,7 @@ class RayPeer(SocketPeer):
     async def _call_control(self, method: str, *args: Any) -> Any:
         handle = self._handle
         if handle is None:
-            handle = self._handle = await asyncio.to_thread(find, self.name)
+            handle = self._handle = await runtime_threads.run(find, self.name)
         try:
             return await getattr(handle, method).remote(*args)
         except RayTaskError as error:

@@ -14,7 +14,6 @@ Interrupts are matched to tool calls by the undocumented format of their ids.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import inspect
 import threading
@@ -37,6 +36,7 @@ from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState, takes_context
 from agentraft_ray.agents.strands_conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents.strands_models import was_blocked
+from agentraft_ray.blocking import user_threads
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -114,7 +114,7 @@ def strands(
         team = Team(ctx, settings)
         token = _team.set(team)
         try:
-            team.appoint(await asyncio.to_thread(factory, *[ctx] * needs_context))
+            team.appoint(await user_threads.run(factory, *[ctx] * needs_context))
             values = AgentState.create(dict if invocation_state is None else invocation_state, ctx, "invocation_state")
             content = _default_prompt(ctx) if prompt is None else await awaited(prompt(ctx))
             return await _invoke(team, values, content, structured_output_model, limits)

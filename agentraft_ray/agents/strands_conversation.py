@@ -29,6 +29,7 @@ from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
 from agentraft_ray.agents.transcript import ModelView, text_of
+from agentraft_ray.blocking import user_threads
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport
@@ -176,7 +177,7 @@ class Team:
         """Release the tool providers of the factory's agents, such as MCP clients, unless a tool still needs them."""
         self._is_over = True
         if not self._running_tools:
-            await asyncio.to_thread(self._clean_up)
+            await user_threads.run(self._clean_up)
 
     @contextlib.contextmanager
     def running(self, call: _ToolCall) -> Iterator[None]:

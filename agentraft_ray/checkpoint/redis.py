@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar, cast
 
 from redis.exceptions import NoScriptError, RedisError
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,
@@ -141,7 +142,7 @@ class ServerCalls:
     async def revive(self) -> None:
         """Start or join the server if it is ours."""
         if self._address.server is not None:
-            await asyncio.to_thread(self._address.server.ensure)
+            await runtime_threads.run(self._address.server.ensure)
 
     async def close(self) -> None:
         """Finish the calls in flight on this loop, close its connections, and leave an embedded server."""
@@ -155,7 +156,7 @@ class ServerCalls:
             await here.writer.settled()
             await here.guard.aclose()
         if self._address.server is not None:
-            await asyncio.to_thread(self._address.server.leave)
+            await runtime_threads.run(self._address.server.leave)
 
     async def read(self, call: Callable[[Any], Awaitable[T]], key: str, *, lease: bool = False) -> T:
         """Make a call that may be repeated. Bounded in number, so that there is always a connection for it."""

@@ -2,12 +2,16 @@
 
 A client never retries: a timeout is an unknown outcome, and the store decides whether to resend. It uses RESP2, ignores maintenance
 notifications and has a timeout on every wait. A full pool makes callers wait, where redis-py's default pool raises an error.
+
+`_ResolvingConnection` overrides two private methods of redis-py's asyncio connection, `_connect` and `_connection_arguments`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import socket
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, cast, overload
 
@@ -23,6 +27,7 @@ from redis.driver_info import DriverInfo
 from redis.maint_notifications import MaintNotificationsConfig
 from redis.retry import Retry
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.redis_url import TLS_FILES, Target, parse_url
 from agentraft_ray.errors import InvalidConfig
 
@@ -85,9 +90,37 @@ def connect(
     if target.path:
         words |= {"connection_class": kinds.UnixDomainSocketConnection, "path": target.path}
     else:
-        words |= {"connection_class": kinds.SSLConnection if target.tls is not None else kinds.Connection}
+        plain, secure = (redis.Connection, redis.SSLConnection) if blocking else (_ResolvingConnection, _ResolvingSSLConnection)
+        words["connection_class"] = plain if target.tls is None else secure
         words["host"], words["port"] = target.hosts[0]
     return cast("AsyncClient | BlockingClient", kinds.Redis.from_pool(kinds.BlockingConnectionPool(**pool, **words)))
+
+
+class _ResolvingConnection(redis.asyncio.Connection):
+    """A connection that resolves its host in a runtime thread. asyncio would use the default executor, which user code can fill."""
+
+    _address = ""
+
+    async def _connect(self) -> None:
+        async with asyncio.timeout(self.socket_connect_timeout):
+            found = await runtime_threads.run(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
+            for remaining, (*_, address) in zip(reversed(range(len(found))), found, strict=True):
+                self._address = str(address[0])
+                try:
+                    await super()._connect()  # type: ignore[no-untyped-call]
+                except OSError:
+                    if not remaining:
+                        raise
+                else:
+                    return
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        arguments = {**super()._connection_arguments(), "host": self._address}
+        return arguments | {"server_hostname": self.host} if "ssl" in arguments else arguments
+
+
+class _ResolvingSSLConnection(_ResolvingConnection, redis.asyncio.SSLConnection):
+    """The same with TLS. The certificate is checked against the host name, not the address."""
 
 
 # --- sentinel and cluster --------------------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ hidden. Two values that look the same have the same bytes, so a person approves 
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import math
 import struct
@@ -15,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.codec import Kept, decode_output, taken_apart
 from agentraft_ray.client.views import OutputView, json_value, verdict_view
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
@@ -265,7 +265,7 @@ async def _output_view(
                 index=position,
             )
     is_small = payload.size <= _VALUE_BYTES_MAX
-    found = display_text(data, *part) if is_small else await asyncio.to_thread(display_text, data, *part)
+    found = display_text(data, *part) if is_small else await runtime_threads.run(display_text, data, *part)
     return OutputView(
         step="" if step is None else state.plan.name(step),
         state=standing,

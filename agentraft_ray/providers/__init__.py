@@ -10,7 +10,7 @@ import importlib
 import time
 from typing import Any
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers.base import Completion, ProviderConfig, StopReason
@@ -103,6 +103,6 @@ async def _open(known: Provider, config: ProviderConfig) -> Any:
             f"the {config.provider} verifier needs {known.package}: {known.install_hint()}, or pass complete_fn=",
             provider=config.provider,
         )
-    await in_thread(importlib.import_module, known.package)  # for seconds, in which other requests continue
+    await runtime_threads.run(importlib.import_module, known.package)  # for seconds, in which other requests continue
     module = importlib.import_module(f"{__name__}.{known.module}")
     return await module.open_client(config)

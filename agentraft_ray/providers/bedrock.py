@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import json
-import queue
-import threading
-from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from agentraft_ray.providers.base import (
     VERDICT_NAME,
@@ -25,89 +20,9 @@ from agentraft_ray.providers.base import (
 )
 from agentraft_ray.providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.thread_pool import ThreadPool
 
-__all__ = ["BoundedThreads", "open_client"]
-
-T = TypeVar("T")
-_Work = tuple[Callable[[], Any], asyncio.AbstractEventLoop, "asyncio.Future[Any]"]
-
-
-class BoundedThreads:
-    """At most `max_threads` threads for one event loop; each ends after `idle_s` without work.
-
-    A blocking call cannot be stopped: a cancelled caller stops waiting, but the thread keeps its slot until the call returns.
-    """
-
-    def __init__(self, max_threads: int, idle_s: float, name: str) -> None:
-        self._room = asyncio.Semaphore(max_threads)
-        self._idle_s = idle_s
-        self._name = name
-        self._work: queue.SimpleQueue[_Work | None] = queue.SimpleQueue()
-        self._lock = threading.Lock()
-        self._idle = 0
-        self.count = 0
-
-    async def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """`function(*arguments)` in a thread, once there is one. What it raises passes through."""
-        await self._room.acquire()
-        loop = asyncio.get_running_loop()
-        done: asyncio.Future[T] = loop.create_future()
-        self._work.put((lambda: function(*arguments), loop, done))
-        with self._lock:
-            needs_one = self._idle == 0
-            self._idle -= not needs_one
-            self.count += needs_one
-        if needs_one:
-            threading.Thread(target=self._run, name=self._name, daemon=True).start()
-        return await done
-
-    def close(self) -> None:
-        """End idle threads now; busy ones end with their calls."""
-        with self._lock:
-            for _ in range(self.count):
-                self._work.put(None)
-
-    def _run(self) -> None:
-        while True:
-            try:
-                item = self._work.get(timeout=self._idle_s)
-            except queue.Empty:
-                item = None
-            if item is None and self._leaves():
-                return
-            if item is not None:
-                self._do(*item)
-
-    def _leaves(self) -> bool:
-        with self._lock:
-            if self._idle == 0:  # this thread has work: in the queue, or about to be there
-                return False
-            self._idle -= 1
-            self.count -= 1
-            return True
-
-    def _do(self, work: Callable[[], Any], loop: asyncio.AbstractEventLoop, done: asyncio.Future[Any]) -> None:
-        result, error = None, None
-        try:
-            result = work()
-        except BaseException as problem:  # noqa: BLE001 - carried to the waiting coroutine
-            error = problem
-        with self._lock:
-            self._idle += 1
-        with contextlib.suppress(RuntimeError):  # the loop has closed: no caller waits
-            loop.call_soon_threadsafe(self._settle, done, result, error)
-
-    def _settle(self, done: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
-        self._room.release()
-        if done.done():
-            return
-        if error is None:
-            done.set_result(result)
-        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
-            done.set_exception(error)
-        else:
-            done.set_exception(RuntimeError(f"{type(error).__name__}: {error}"))
-
+__all__ = ["open_client"]
 
 _REGION = "us-east-1"
 _STOPS = {
@@ -138,8 +53,9 @@ _KINDS = {
 async def open_client(config: ProviderConfig) -> BedrockClient:
     """A client of the region, or the endpoint, that `config` names."""
     limits = config.limits
-    threads = BoundedThreads(limits.max_concurrency, limits.thread_idle_s, "agentraft-bedrock")
-    return BedrockClient(await threads.call(_make, config), threads)
+    advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_concurrency=)."
+    threads = ThreadPool("agentraft-bedrock", limits.max_concurrency, advice, idle_timeout_s=limits.thread_idle_s)
+    return BedrockClient(await threads.run(_make, config), threads)
 
 
 def _make(config: ProviderConfig) -> Any:
@@ -190,7 +106,7 @@ def _descriptions() -> Any:
 class BedrockClient:
     """One client of boto3, which threads may share."""
 
-    def __init__(self, sdk: Any, threads: BoundedThreads) -> None:
+    def __init__(self, sdk: Any, threads: ThreadPool) -> None:
         self._sdk = sdk
         self._threads = threads
 
@@ -201,7 +117,7 @@ class BedrockClient:
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
         try:
-            response = await self._threads.call(self._converse, _request(config, traits, system, user))
+            response = await self._threads.run(self._converse, _request(config, traits, system, user))
         except ClientError as error:
             said, answered = error.response.get("Error", {}), error.response.get("ResponseMetadata", {})
             return fault_of_status(
@@ -224,7 +140,7 @@ class BedrockClient:
 
     async def close(self) -> None:
         """See `ProviderClient`. Calls in flight end by themselves."""
-        self._threads.close()
+        self._threads.shutdown()
         self._sdk.close()
 
 

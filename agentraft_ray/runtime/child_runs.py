@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.limits import Budget
@@ -128,7 +129,7 @@ class ChildRuns:
         """Return the coordinator of a pipeline. Creating one closes the coordinators that have been idle for longest."""
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
-            wrapped = _Wrapped(pipeline, asyncio.get_running_loop().run_in_executor(None, self._wrap, pipeline))
+            wrapped = _Wrapped(pipeline, asyncio.wrap_future(runtime_threads.submit(self._wrap, pipeline)))
             for key in [key for key, other in self._coordinators.items() if not other.users][:-_MAX_IDLE_COORDINATORS]:
                 self._clean_up(self._coordinators.pop(key).close())
         self._coordinators[id(pipeline)] = wrapped

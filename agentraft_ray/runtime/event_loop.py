@@ -7,36 +7,14 @@ import concurrent.futures
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
+from agentraft_ray.blocking import default_executor
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
-from agentraft_ray.limits import Limits
 
-__all__ = ["EventLoopThread", "give_threads", "lasting_loop"]
+__all__ = ["EventLoopThread", "lasting_loop"]
 
-P = ParamSpec("P")
 T = TypeVar("T")
-
-
-class _Threads(concurrent.futures.ThreadPoolExecutor):
-    """Threads for `asyncio.to_thread`. At the end of a program, when Python gives the threads no more work, the caller does it."""
-
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> concurrent.futures.Future[T]:
-        """See `Executor.submit`."""
-        try:
-            return super().submit(fn, *args, **kwargs)
-        except RuntimeError:
-            done: concurrent.futures.Future[T] = concurrent.futures.Future()
-            try:
-                done.set_result(fn(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - the caller gets it
-                done.set_exception(error)
-            return done
-
-
-def give_threads(loop: asyncio.AbstractEventLoop) -> None:
-    """Let a loop of ours run as many sync tools of agents at once as sync steps. By default it has 6 threads on two cores."""
-    loop.set_default_executor(_Threads(Limits().max_step_threads))
 
 
 class EventLoopThread:
@@ -48,7 +26,7 @@ class EventLoopThread:
     def __init__(self, name: str, stopped: str = "this event loop was stopped", loop: asyncio.AbstractEventLoop | None = None) -> None:
         self._stopped = stopped
         self._loop = loop or asyncio.new_event_loop()
-        give_threads(self._loop)
+        self._loop.set_default_executor(default_executor())
         self._is_stopped = False
         self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
         self._thread.start()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -10,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict
 from agentraft_ray.identity import OwnerToken
@@ -215,7 +215,7 @@ async def fork(logs: RunLogs, run_id: str, step: str, new_id: str, plan: Plan | 
         step,
     )
     # In a thread, because to fold a long log takes seconds, in which no lease would be renewed.
-    admitted, shared = await asyncio.to_thread(_shared, origin, records, admitted, index)
+    admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index)
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
     state.apply(admitted, first)

@@ -355,10 +355,10 @@ def ends_us(error: BaseException) -> bool:
 class StepRunner:
     """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
 
-    def __init__(self, threads: StepThreads, max_bytes: int) -> None:
+    def __init__(self, threads: StepThreads, max_bytes: int, children: ChildDefinitions | None = None) -> None:
         self.threads = threads
         self.max_bytes = max_bytes
-        self.children = ChildDefinitions()
+        self.children = ChildDefinitions() if children is None else children
 
     def prepare(
         self,

@@ -7,16 +7,16 @@ import concurrent.futures
 import contextlib
 import contextvars
 import logging
-import os
 import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
+from agentraft_ray.blocking import user_threads
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.sanitize import described
+from agentraft_ray.throttled_log import ThrottledWarning
 
 __all__ = ["StepThreads"]
 
@@ -25,8 +25,6 @@ T = TypeVar("T")
 _log = logging.getLogger("agentraft_ray")
 
 
-_IDLE = "agentraft idle"
-_IDLE_S_MAX = 5.0
 _HANGING_S = 0.5  # an abandoned step may end by itself just then
 
 
@@ -53,65 +51,10 @@ class _Call:
             self.done.set_exception(RuntimeError(f"the step raised {described(error)}"))
 
 
-class _Thread:
-    """A thread that does one call after the other. It ends when it has had none for a while."""
-
-    def __init__(self) -> None:
-        self._work: SimpleQueue[Callable[[], None]] = SimpleQueue()
-        threading.Thread(target=self._serve, name=_IDLE, daemon=True).start()
-
-    def give(self, work: Callable[[], None]) -> None:
-        self._work.put(work)
-
-    def _serve(self) -> None:
-        while True:
-            try:
-                work = self._work.get(timeout=_IDLE_S_MAX)
-            except Empty:
-                if _idle.retire(self):
-                    return
-                continue  # work is on its way
-            work()
-            del work  # or an idle thread would keep what its last step had
-
-
-class _IdleThreads:
-    """The threads of this process that have nothing to do, the one used last at the end."""
-
-    def __init__(self) -> None:
-        self._threads: list[_Thread] = []
-        self._changing = threading.Lock()
-
-    def take(self) -> _Thread:
-        """One of them, or a new one. Raises RuntimeError where the system has no thread to give."""
-        with self._changing:
-            if self._threads:
-                return self._threads.pop()
-        return _Thread()
-
-    def give_back(self, thread: _Thread) -> None:
-        """It will have nothing to do in a moment."""
-        with self._changing:
-            self._threads.append(thread)
-
-    def retire(self, thread: _Thread) -> bool:
-        """Whether it may end: not if it was just taken."""
-        with self._changing:
-            if thread not in self._threads:
-                return False
-            self._threads.remove(thread)
-            return True
-
-
-_idle = _IdleThreads()
-os.register_at_fork(after_in_child=_idle.__init__)  # type: ignore[misc]  # a child process has none of its parent's threads
-
-
 class StepThreads:
-    """Runs sync steps for one event loop, at most `max_threads` at a time.
+    """The thread slots of one pipeline on one event loop: at most `max_threads` of its sync steps run at a time.
 
-    The threads are daemons: a step that never returns is abandoned at its time-out, and cannot keep the process from ending. Its
-    thread cannot be stopped, so it keeps its room; when all room is held like that, sync steps wait until one of them returns.
+    A thread cannot be stopped, so a step that is abandoned at its timeout keeps its slot until its function returns.
     """
 
     def __init__(self, max_threads: int) -> None:
@@ -119,7 +62,9 @@ class StepThreads:
         self._room = asyncio.Semaphore(max_threads)
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
         self._is_notified = False  # the event loop will process what has ended
-        self._abandoned: list[_Call] = []
+        self._active = 0
+        self._abandoned: set[_Call] = set()
+        self._queueing = ThrottledWarning()
         self._reclaiming: set[asyncio.Task[bool]] = set()
 
     @property
@@ -127,8 +72,19 @@ class StepThreads:
         """How many threads hang in abandoned steps."""
         return len(self._abandoned)
 
+    @property
+    def active(self) -> int:
+        """The number of threads whose steps are still awaited."""
+        return self._active
+
     async def take_room(self) -> None:
         """Wait for room for one more call. `call` must follow at once; the room is free again when the function has returned."""
+        if self._room.locked():
+            self._queueing.log(
+                "Sync steps are waiting for a thread: this process runs at most %d at a time for each pipeline. "
+                "Raise Limits(max_step_threads=), or use `async def` steps.",
+                self._max_threads,
+            )
         await self._room.acquire()
 
     def lend_room(self) -> None:
@@ -146,56 +102,25 @@ class StepThreads:
         loop = asyncio.get_running_loop()
         call = _Call(ctx.step_name, loop)
         try:
-            thread = _idle.take()
-            thread.give(partial(self._run, thread, call, contextvars.copy_context(), fn, ctx, loop))
+            user_threads.start(partial(contextvars.copy_context().run, _run_named, fn, ctx), partial(self._on_done, call, loop))
         except RuntimeError:  # the system has no thread to give
             self._room.release()
             raise
+        self._active += 1
         try:
             return await call.done
         finally:
+            self._active -= 1
             if not call.is_over:
                 self._abandon(call, loop)
 
     def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
         """`fn()` in a thread beside that of a step, which only waits for it and has the room for both."""
-        done: concurrent.futures.Future[T] = concurrent.futures.Future()
-        thread, context = _idle.take(), contextvars.copy_context()
+        return user_threads.submit(contextvars.copy_context().run, fn)
 
-        def work() -> None:
-            try:
-                found = context.run(fn)
-            except BaseException as error:  # noqa: BLE001 - the boundary to the user's code; the awaiting caller gets it
-                finish = partial(done.set_exception, error)
-            else:
-                finish = partial(done.set_result, found)
-            _idle.give_back(thread)
-            with contextlib.suppress(concurrent.futures.InvalidStateError):  # no longer awaited
-                finish()
-
-        thread.give(work)
-        return done
-
-    def _run(
-        self,
-        thread: _Thread,
-        call: _Call,
-        context: contextvars.Context,
-        fn: Callable[[StepContext], Any],
-        ctx: StepContext,
-        loop: asyncio.AbstractEventLoop,
-    ) -> None:
-        """In the thread."""
-        output, failure = None, None
-        here = threading.current_thread()
-        here.name = f"agentraft-step {call.step}"
-        try:
-            output = context.run(fn, ctx)
-        except BaseException as error:  # noqa: BLE001 - the boundary to the user's code; the result carries it
-            failure = error
-        here.name = _IDLE
-        _idle.give_back(thread)  # before the end is reported: the next step takes this thread, not a new one
-        self._ended.append((call, output, failure))
+    def _on_done(self, call: _Call, loop: asyncio.AbstractEventLoop, output: Any, error: BaseException | None) -> None:
+        """Report the end of a call from its thread. Calls that end together wake the event loop once."""
+        self._ended.append((call, output, error))
         if not self._is_notified:
             self._is_notified = True
             with contextlib.suppress(RuntimeError):  # the loop has closed: no one awaits an abandoned step
@@ -212,7 +137,7 @@ class StepThreads:
 
     def _abandon(self, call: _Call, loop: asyncio.AbstractEventLoop) -> None:
         call.is_abandoned = True
-        self._abandoned.append(call)
+        self._abandoned.add(call)
         if len(self._abandoned) == self._max_threads:
             loop.call_later(_HANGING_S, self._warn, tuple(self._abandoned))
 
@@ -225,3 +150,13 @@ class StepThreads:
             self._max_threads,
             ", ".join(sorted({call.step for call in suspects})),
         )
+
+
+def _run_named(fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
+    """Call a step function, with the step's name as the thread's name for stack dumps."""
+    thread = threading.current_thread()
+    name, thread.name = thread.name, f"agentraft-step {ctx.step_name}"
+    try:
+        return fn(ctx)
+    finally:
+        thread.name = name

@@ -5,7 +5,6 @@ Only the digests of tokens are kept, so a reader of the file cannot use them.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import hmac
 import re
@@ -14,6 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Literal, get_args
 
+from agentraft_ray.blocking import user_threads
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.runtime.import_paths import import_object
@@ -149,7 +149,7 @@ class Approvers:
         if not callable(self._rule):
             return self._rule
         try:
-            needed = await asyncio.to_thread(self._rule, approval)
+            needed = await user_threads.run(self._rule, approval)
         except PermissionError as error:
             raise Refusal(403, "not-allowed", str(error) or f"{approval.by} may not approve this") from None
         if not isinstance(needed, int) or needed < 1:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from agentraft_ray.actors.breaker.actor import standings_in
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.coordinator import ClusterCoordinator
@@ -76,19 +76,19 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
         given = {name: getattr(place, name) for name in place.model_fields_set}
-        cluster = await asyncio.to_thread(lambda: Cluster.auto(**given))
+        cluster = await runtime_threads.run(lambda: Cluster.auto(**given))
         try:
             store = cluster.new_store()
             await store.open()
             client = Client(store, cluster.cipher)
-            coordinators = await asyncio.to_thread(_coordinators, cluster, settings)
+            coordinators = await runtime_threads.run(_coordinators, cluster, settings)
             try:
                 yield Services(client, ClusterHost(cluster, client, coordinators), settings)
             finally:
                 await client.close()
                 await store.close()
         finally:
-            await asyncio.to_thread(cluster.close)
+            await runtime_threads.run(cluster.close)
 
     return opening
 

@@ -15,6 +15,7 @@ from typing import Any
 from fastapi import FastAPI, Request
 
 from agentraft_ray import __version__
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client import RunSummary
 from agentraft_ray.client.views import OutputView
 from agentraft_ray.errors import AgentRaftError
@@ -67,7 +68,7 @@ class McpEndpoint:
 
     async def _begin(self) -> Any:
         """The session manager of the package, which runs until the server closes."""
-        manager = await asyncio.to_thread(self._manager)
+        manager = await runtime_threads.run(self._manager)
         is_ready = asyncio.Event()
 
         async def serve() -> None:

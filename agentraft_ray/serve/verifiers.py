@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client import VerifierScore
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.serve.schemas import Label, Refusal
@@ -102,7 +102,7 @@ class CasePage:
 async def doubtful(file: Path | None, start: int, limit: int) -> CasePage:
     """`limit` of the outputs in doubt, from the case at `start` in the file on. Raises InvalidConfig for a file that holds other things."""
     try:
-        return CasePage(has_file=False) if file is None else await asyncio.to_thread(_page, file, start, limit)
+        return CasePage(has_file=False) if file is None else await runtime_threads.run(_page, file, start, limit)
     except FileNotFoundError:  # the file does not exist yet
         return CasePage(has_file=False)
 
@@ -147,7 +147,7 @@ async def label(file: Path | None, run_id: str, said: Label) -> None:
     if file is None:
         raise missing
     try:
-        await asyncio.to_thread(keep_label, file, run_id, said.step, said.label, said.attempt)
+        await runtime_threads.run(keep_label, file, run_id, said.step, said.label, said.attempt)
     except FileNotFoundError:
         raise missing from None
     except OSError as error:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray.blocking import in_thread, user_threads
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.outages import outage_of
@@ -264,7 +264,7 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
     async def call(self: Any, request: VerifyInput) -> Any:
         if is_async:
             return await verify(self, listed(request))
-        answer = await asyncio.to_thread(verify, self, listed(request))
+        answer = await user_threads.run(verify, self, listed(request))
         return await answer if inspect.isawaitable(answer) else answer
 
     return call

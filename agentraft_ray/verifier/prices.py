@@ -11,7 +11,7 @@ from functools import cache
 from types import MappingProxyType
 from typing import Any
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import missing_modules
 from agentraft_ray.limits import Price
@@ -141,7 +141,7 @@ def _has_tier(found: Any, tier: str) -> bool:
 async def load_catalogue() -> None:
     """Load the list prices, if their package is there, in a thread: it takes a good part of a second."""
     if not _catalogue.cache_info().currsize:
-        await in_thread(_catalogue)
+        await runtime_threads.run(_catalogue)
 
 
 @cache

@@ -319,6 +319,18 @@ async def test_a_peer_that_stood_still_ends_what_others_do_by_now_before_it_gets
         assert seen.replies[2] == returned(2, bytes([1]))
 
 
+async def test_full_pool_warns_once(caplog: pytest.LogCaptureFixture) -> None:
+    peer = Scripted("peer")
+    async with pooled(peer) as (pool, _):
+        pool.max_credits = 1
+        for ticket in (1, 2, 3):
+            pool.send(work(ticket))
+        await until(lambda: peer.got == [1], "the first request is sent")
+        peer.answer(returned(1, b""))
+        await until(lambda: peer.got == [1, 2], "the second request is sent")
+    assert caplog.text.count("Steps are waiting because peer") == 1
+
+
 async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):

@@ -33,6 +33,7 @@ def pong(incarnation: str = "a", lag_s: float = 0.0) -> Pong:
         (ALIVE, Seen(is_gone=True), 101.0, (Create("it had ended"),)),
         (ALIVE, Seen(pong("b")), 101.0, ()),
         (ALIVE, Seen(pong(), figures={"overdue_threads": 4}), 101.0, ()),
+        (ALIVE, Seen(pong(), figures={"overdue_threads": 5, "step_threads": 900}), 101.0, ()),
         (ALIVE, Seen(pong(), figures={"overdue_threads": 5}), 101.0, (Drain("5 threads run past their time-out"),)),
         (Child(0.0), Seen(), 29.0, ()),
         (Child(0.0), Seen(), 30.0, (Kill("no answer for 30 s", restart=True),)),

@@ -15,10 +15,13 @@ from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Returni
 from agentraft_ray.actors.worker import WorkerActor
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
+from agentraft_ray.limits import Limits
 from agentraft_ray.protocol.messages import StepRaised, StepReturned
 from agentraft_ray.runtime import step_runner
 from agentraft_ray.runtime.lending import waits_for_run
 from tests.actors.hosted import Client, at_work, compiled, until, worker
+
+ONE_THREAD = Limits(max_step_threads=1)
 
 
 def output(reply: Any) -> Any:
@@ -105,8 +108,8 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
         return "done"
 
     gate = Gate()
-    of = compiled([Step("outer", outer, after=()), Step("inner", inner, after=()), Step("gate", gate.step, after=())])
-    async with at_work(of, slots=1, max_step_threads=1, hold_s=0.05) as client:
+    of = compiled([Step("outer", outer, after=()), Step("inner", inner, after=()), Step("gate", gate.step, after=())], limits=ONE_THREAD)
+    async with at_work(of, slots=1, hold_s=0.05) as client:
         first, second = client.work(0), client.work(1)
         await client.exchange(first, second)
         assert output(await client.reply(first.ticket)) == "through"
@@ -284,10 +287,23 @@ async def test_async_and_sync_steps_are_timed_out() -> None:
 
 
 async def test_a_sync_step_waits_for_a_thread_on_nobodys_time() -> None:
-    async with at_work(compiled([Step("a", lambda ctx: time.sleep(0.1))]), max_step_threads=1) as client:
+    async with at_work(compiled([Step("a", lambda ctx: time.sleep(0.1))], limits=ONE_THREAD)) as client:
         requests = [client.work(timeout_s=0.19) for _ in range(3)]
         await client.exchange(*requests)
         assert [output(await client.reply(request.ticket)) for request in requests] == [None] * 3
+
+
+@pytest.mark.parametrize(("limits", "expected"), [(Limits(), 50), (Limits(max_step_threads=3), 3)])
+async def test_worker_applies_max_step_threads_of_the_pipeline(limits: Limits, expected: int, caplog: pytest.LogCaptureFixture) -> None:
+    release = threading.Event()
+    async with at_work(compiled([Step("a", lambda ctx: release.wait(60))], limits=limits), hold_s=0.01) as client:
+        requests = [client.work() for _ in range(50)]
+        await client.exchange(*requests)
+        await until(lambda: client.actor._figures()["running"] == 50 and not client.actor._figures()["queued"], "all steps are accepted")
+        assert client.actor._figures()["step_threads"] == expected
+        release.set()
+        assert [output(await client.reply(request.ticket)) for request in requests] == [True] * 50
+    assert caplog.text.count("Limits(max_step_threads=)") == (expected < 50)
 
 
 async def test_asyncio_timeout_works_inside_a_step() -> None:

@@ -12,8 +12,10 @@ import shutil
 import signal
 import socket
 import subprocess
+import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -214,7 +216,21 @@ async def test_a_host_with_an_acl_user(start: Callable[..., Server]) -> None:
     await client.aclose()
 
 
-def _certificates(directory: Path) -> None:
+async def test_host_lookup_does_not_need_the_default_executor(start: Callable[..., Server]) -> None:
+    port, release, loop = free_port(), threading.Event(), asyncio.get_running_loop()
+    start("bind 127.0.0.1", f"port {port}")
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    busy = loop.run_in_executor(None, release.wait)
+    client = connect(f"redis://localhost:{port}")
+    try:
+        assert await client.set("a", 1)
+    finally:
+        release.set()
+        await busy
+        await client.aclose()
+
+
+def _certificates(directory: Path, host: str = "127.0.0.1") -> None:
     """A certificate authority, and a server and a client certificate that it signed."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
@@ -222,6 +238,7 @@ def _certificates(directory: Path) -> None:
 
     now = dt.datetime.now(dt.UTC)
     authority = ec.generate_private_key(ec.SECP256R1())
+    names = [x509.DNSName(host) if host == "localhost" else x509.IPAddress(ipaddress.ip_address(host))]
     issuer = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "test authority")])
     for name, key in (("ca", authority), ("server", ec.generate_private_key(ec.SECP256R1())), ("client", authority)):
         subject = issuer if name == "ca" else x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
@@ -234,7 +251,7 @@ def _certificates(directory: Path) -> None:
             .not_valid_before(now - dt.timedelta(hours=1))
             .not_valid_after(now + dt.timedelta(hours=1))
             .add_extension(x509.BasicConstraints(ca=name == "ca", path_length=None), critical=True)
-            .add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), critical=False)
+            .add_extension(x509.SubjectAlternativeName(names), critical=False)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.public_key()), critical=False)
         )
@@ -268,13 +285,14 @@ def _server_with_tls() -> Path:
     pytest.skip("no server with TLS on PATH")
 
 
-async def test_tls_with_a_client_certificate(start: Callable[..., Server], tmp_path: Path) -> None:
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_tls_with_a_client_certificate(start: Callable[..., Server], tmp_path: Path, host: str) -> None:
     binary = _server_with_tls()
-    _certificates(tmp_path)
+    _certificates(tmp_path, host)
     port = free_port()
     files = [f"tls-cert-file {tmp_path}/server.crt", f"tls-key-file {tmp_path}/server.key", f"tls-ca-cert-file {tmp_path}/ca.crt"]
     start("bind 127.0.0.1", f"tls-port {port}", "tls-auth-clients yes", *files, binary=binary)
-    url = f"rediss://127.0.0.1:{port}"
+    url = f"rediss://{host}:{port}"
     trusting = f"{url}?ssl_ca_certs={tmp_path}/ca.crt"
     await used(f"{trusting}&ssl_certfile={tmp_path}/client.crt&ssl_keyfile={tmp_path}/client.key")
     for refused in (url, trusting, f"redis://127.0.0.1:{port}"):

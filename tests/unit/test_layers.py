@@ -38,6 +38,8 @@ _LEAVES = frozenset(
         "limits",
         "pipeline",
         "private_files",
+        "thread_pool",
+        "throttled_log",
         "trace",
         "tracebacks",
         "values",
@@ -55,7 +57,9 @@ LAYERS: dict[str, frozenset[str]] = {
     "identity": frozenset({"errors"}),
     "private_files": frozenset({"errors"}),
     "values": frozenset(),
-    "blocking": frozenset(),
+    "throttled_log": frozenset(),
+    "thread_pool": frozenset({"throttled_log", "tracebacks"}),
+    "blocking": frozenset({"thread_pool"}),
     "exports": frozenset(),
     "extras": frozenset({"errors"}),
     "limits": frozenset({"errors", "taxonomy"}),
@@ -303,6 +307,16 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
         "httpx2",  # required by openai
     }  # google-genai, boto3, -api, scikit-learn, a server, text2num, openai-agents, pydantic-ai-slim, pydantic, llama-index-core
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()
+
+
+def test_the_default_executor_is_left_to_user_code() -> None:
+    uses = [
+        f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of agentraft_ray.blocking"
+        for file in source_files()
+        for node in ast.walk(tree_of(file))
+        if isinstance(node, ast.Attribute) and node.attr in {"to_thread", "run_in_executor"} and room_of(file) != "testing"
+    ]
+    assert uses == []
 
 
 def test_the_protocol_has_no_clock_no_randomness_and_no_io() -> None:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable
 
 import pytest
 
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers.base import Completion, fault_of_status
-from agentraft_ray.providers.bedrock import BoundedThreads
 from agentraft_ray.providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
 from agentraft_ray.providers.rate_limiter import Outcome, RateLimiter
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -153,49 +151,3 @@ async def test_a_verdict_that_waits_for_a_provider_leaves_its_slot_once_however_
             assert told == ["leaves"]
     assert told == ["leaves", "returns"]
     assert current_visit().connections is connections_here()
-
-
-async def test_threads_are_bounded_used_again_and_end_without_work() -> None:
-    threads = BoundedThreads(2, 0.05, "test-threads")
-    gate, most, now = threading.Event(), 0, 0
-    lock = threading.Lock()
-
-    def work(n: int) -> int:
-        nonlocal most, now
-        with lock:
-            now += 1
-            most = max(most, now)
-        gate.wait(10)
-        with lock:
-            now -= 1
-        return n
-
-    asked = [asyncio.create_task(threads.call(work, n)) for n in range(6)]
-    await asyncio.sleep(0.02)
-    asked[5].cancel()
-    gate.set()
-    assert await asyncio.gather(*asked[:5]) == list(range(5))
-    assert most == 2
-    assert threads.count <= 2
-    deadline = asyncio.get_running_loop().time() + 10
-    while threads.count:
-        assert asyncio.get_running_loop().time() < deadline
-        await asyncio.sleep(0.01)
-    assert not [one for one in threading.enumerate() if one.name == "test-threads"]
-    with pytest.raises(ZeroDivisionError):
-        await threads.call(lambda: 1 // 0)
-    threads.close()
-
-
-async def test_a_thread_that_cannot_be_stopped_keeps_its_place() -> None:
-    threads = BoundedThreads(1, 0.05, "test-threads")
-    gate = threading.Event()
-    stuck = asyncio.create_task(threads.call(gate.wait, 10))
-    await asyncio.sleep(0.01)
-    stuck.cancel()
-    behind = asyncio.create_task(threads.call(lambda: "done"))
-    await asyncio.sleep(0.05)
-    assert not behind.done()
-    gate.set()
-    assert await behind == "done"
-    threads.close()

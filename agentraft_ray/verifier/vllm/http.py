@@ -9,7 +9,7 @@ from collections.abc import Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import ProviderLimits
@@ -88,7 +88,7 @@ class HTTPEngine:
     async def _open(self) -> _Client:
         if self.missing():
             raise VerifierUnavailable(self.missing()[0])
-        await in_thread(importlib.import_module, _PACKAGE)
+        await runtime_threads.run(importlib.import_module, _PACKAGE)
         return _Client(self._base, self._api_key, self._limits.connect_timeout_s)
 
     async def _send(self, client: _Client, texts: Sequence[str], timeout_s: float) -> Scores | VerifierFault:

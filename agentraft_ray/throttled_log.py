@@ -1,0 +1,26 @@
+"""Warnings about conditions that can occur thousands of times a second."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+
+__all__ = ["ThrottledWarning"]
+
+_log = logging.getLogger("agentraft_ray")
+_INTERVAL_S = 60.0
+
+
+class ThrottledWarning:
+    """A warning that is logged at most once a minute."""
+
+    def __init__(self) -> None:
+        self._next_at = -math.inf
+
+    def log(self, message: str, *arguments: object) -> None:
+        """Log `message % arguments`, unless this warning was logged recently."""
+        now = time.monotonic()
+        if now >= self._next_at:
+            self._next_at = now + _INTERVAL_S
+            _log.warning(message, *arguments)

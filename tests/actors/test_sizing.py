@@ -1,0 +1,16 @@
+"""The default number of workers."""
+
+from __future__ import annotations
+
+import pytest
+
+from agentraft_ray.cluster.ray_session import default_workers
+from agentraft_ray.cluster.settings import settings_of
+
+
+@pytest.mark.parametrize(
+    ("free_cpus", "worker_cpus", "expected"),
+    [([2], 0.5, 2), ([4], 0.5, 4), ([32, 32], 0.5, 8), ([0.9], 0.5, 1), ([], 0.5, 1), ([4], 1, 3), ([3, 3, 3], 2, 3), ([4], 0, 4)],
+)
+def test_default_workers_fit_the_free_cpus(free_cpus: list[float], worker_cpus: float, expected: int) -> None:
+    assert default_workers(settings_of(worker_cpus=worker_cpus), free_cpus) == expected
