@@ -1,6 +1,7 @@
-"""Two checkouts of this repository measured in one sitting: the same program, the package of each, by turns.
+"""Interleaved measurements of two versions of this repository.
 
-What else the machine does then falls on both alike, so the ratio of each pair of neighbours is what to believe.
+Other load on the machine affects both versions alike, so the ratio within each pair of measurements is the reliable result. Each version
+runs its own copy of the measuring module, so the library's API may differ between them. Only the JSON of requests and results must agree.
 """
 
 from __future__ import annotations
@@ -29,30 +30,36 @@ T = TypeVar("T")
 
 
 class Checkout(NamedTuple):
-    """A checkout, and the folder that makes Python import its package together with the benchmarks of this one."""
+    """A version of this repository: the directory that holds it, and its name in reports."""
 
-    root: Path
     path: Path
-
-    @property
-    def name(self) -> str:
-        """Its commit, where git knows one, and whether it was changed since."""
-        git = ["/usr/bin/env", "git", "-C", str(self.root), "describe", "--always", "--dirty"]
-        said = subprocess.run(git, capture_output=True, text=True, check=False)  # noqa: S603 - our own arguments, no shell
-        return f"{self.root} ({said.stdout.strip() or 'no commit'})"
+    name: str
 
     @classmethod
     @contextmanager
-    def opened(cls, root: Path | None = None) -> Iterator[Checkout]:
-        """The checkout at `root`, by default this one. Raises FileNotFoundError where there is none."""
-        root = (root or _ROOT).resolve()
-        if not (root / _PACKAGE / "__init__.py").is_file():
-            raise FileNotFoundError(f"there is no {_PACKAGE} in {root}: name the root of a checkout")
-        with tempfile.TemporaryDirectory(prefix="checkout-") as made:
-            path = Path(made)
-            (path / _PACKAGE).symlink_to(root / _PACKAGE)
-            (path / "benchmarks").symlink_to(_ROOT / "benchmarks")
-            yield cls(root, path)
+    def opened(cls, version: str | Path = _ROOT) -> Iterator[Checkout]:
+        """Open a checkout, or extract a commit of this repository into a temporary directory.
+
+        Raises:
+            FileNotFoundError: `version` is neither the root of a checkout nor a commit.
+        """
+        root = Path(version).resolve()
+        if (root / _PACKAGE / "__init__.py").is_file() and (root / "benchmarks").is_dir():
+            commit = _git(root, "describe", "--always", "--dirty").decode().strip()
+            yield cls(root, f"{root} ({commit or 'no commit'})")
+            return
+        archive = _git(_ROOT, "archive", "--end-of-options", str(version))
+        if not archive:
+            raise FileNotFoundError(f"--against must be the root of a checkout or a commit of this repository, got {str(version)!r}.")
+        with tempfile.TemporaryDirectory(prefix="checkout-") as directory:
+            subprocess.run(["/usr/bin/env", "tar", "-x", "-C", directory], input=archive, check=True)  # noqa: S603 - no shell
+            yield cls(Path(directory), f"commit {version}")
+
+
+def _git(root: Path, *arguments: str) -> bytes:
+    """Return the output of a git command, or b"" if it fails."""
+    done = subprocess.run(["/usr/bin/env", "git", "-C", str(root), *arguments], capture_output=True, check=False)  # noqa: S603 - no shell
+    return b"" if done.returncode else done.stdout
 
 
 class Comparison(msgspec.Struct, frozen=True):
@@ -70,7 +77,7 @@ class Comparison(msgspec.Struct, frozen=True):
 def pairs_by_turns(
     checkouts: tuple[Checkout, Checkout], module: str, request: msgspec.Struct, answer: type[T], repetitions: int
 ) -> list[tuple[T, T]]:
-    """Start `module` once with each package, and let them measure alternately; which one begins changes from pair to pair.
+    """Start `module` once in each checkout, and let them measure alternately; which one begins changes from pair to pair.
 
     The module takes `request` as JSON in its only argument and answers as `serve_turns` does. Raises RuntimeError when one ends early.
     """

@@ -141,9 +141,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--gc-threshold", type=int, default=0, metavar="N", help="let Python's collector run after N new objects (its default: 700)"
     )
-    parser.add_argument(
-        "--against", type=Path, metavar="CHECKOUT", help="compare with the package in another checkout of this repository, by turns (3 min)"
-    )
+    parser.add_argument("--against", metavar="VERSION", help="compare with another checkout or a commit, interleaved (3 min)")
     parser.add_argument("--json", metavar="FILE", help="write the samples there instead of printing them on the last line")
     return parser
 

@@ -173,7 +173,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--repetitions", type=int, default=5, help="of each (default 5)")
     parser.add_argument("--seconds", type=float, default=2.0, help="that a repetition lasts at least (default 2)")
     parser.add_argument("--directory", default=".agentraft", help="whose disk the server writes to (default: .agentraft here)")
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with another checkout of this repository, by turns")
+    parser.add_argument("--against", metavar="VERSION", help="compare with another checkout or a commit, interleaved")
     parser.add_argument("--json", metavar="FILE", help="write the samples there instead of printing them on the last line")
     return parser
 

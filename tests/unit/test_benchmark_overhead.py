@@ -9,7 +9,7 @@ import pytest
 
 from agentraft_ray import Coordinator, RunResult, Task
 from benchmarks.__main__ import PROGRAMS, main
-from benchmarks.by_turns import Comparison
+from benchmarks.by_turns import Checkout, Comparison
 from benchmarks.machine import describe_machine
 from benchmarks.overhead.figures import LiveRuns, Load, LongRun, Probe, RecordedCalls, Sample, ServerFacts, Storage
 from benchmarks.overhead.probe import (
@@ -22,6 +22,8 @@ from benchmarks.overhead.probe import (
     measure_storage,
 )
 from benchmarks.overhead.report import report
+
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(autouse=True)
@@ -116,7 +118,8 @@ def test_the_report_says_what_a_recorded_call_costs_beside_a_commit(tmp_path: Pa
 
 
 def test_another_checkout_is_measured_by_turns(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "agentraft_ray").symlink_to(Path(__file__).parents[2] / "agentraft_ray")
+    for name in ("agentraft_ray", "benchmarks"):
+        (tmp_path / name).symlink_to(ROOT / name)
     words = ["overhead", "--quick", "--store", "memory", "--runs-at-a-time", "2", "--only", "load", "--directory", str(tmp_path / "work")]
     assert main([*words, "--against", str(tmp_path), "--json", str(tmp_path / "found.json")]) == 0
     printed = capsys.readouterr().out
@@ -128,4 +131,12 @@ def test_another_checkout_is_measured_by_turns(tmp_path: Path, capsys: pytest.Ca
 
 def test_a_folder_without_the_package_is_no_checkout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["overhead", "--against", str(tmp_path), "--directory", str(tmp_path)]) == 1
-    assert "name the root of a checkout" in capsys.readouterr().err
+    assert "must be the root of a checkout or a commit" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
+def test_commit_is_extracted_and_removed() -> None:
+    with Checkout.opened("HEAD") as checkout:
+        assert (checkout.path / "benchmarks" / "by_turns.py").is_file()
+        assert (checkout.path / "agentraft_ray" / "actors" / "worker.py").is_file()
+    assert not checkout.path.exists()
