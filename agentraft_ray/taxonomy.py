@@ -14,6 +14,7 @@ __all__ = [
     "APPROVAL_NOT_NEEDED",
     "CORRECTION_HINTS",
     "FREE",
+    "REJECTION_NOTICE",
     "Advice",
     "Allowance",
     "Cost",
@@ -56,6 +57,9 @@ CORRECTION_HINTS: dict[ErrorType, str] = {
     ErrorType.FORMAT: "The output does not have the required form. Return exactly the form that the step asks for, and nothing around it.",
 }
 """The typed hint that a retry gets, for every failing class."""
+
+REJECTION_NOTICE = "An earlier answer was rejected."
+"""The beginning of the message that gives a hint to an agent."""
 
 
 def hint_for(error_type: ErrorType) -> str | None:

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-__all__ = ["at_work", "brief", "described", "text_of", "without_secrets"]
+__all__ = ["at_work", "brief", "described", "text_of", "without_secrets", "without_verdicts"]
 
 DESCRIPTION_CHARS_MAX = 2_000
 TRACEBACK_CHARS_MAX = 2_000
@@ -34,6 +34,12 @@ _REMOTE_FRAME = re.compile(r'^ *File "([^"\n]+)", line (\d+), in (.+)$', re.MULT
 _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9+.-]{1,30}://)([^\s\"'<>]+)")
 _SECRET_NAME = re.compile(r"pass|pwd|key|token|secret|sig|auth|credential", re.IGNORECASE)
 _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
+# The errors and waiting reasons that quote a verdict, up to the point where the quote begins.
+_VERDICT = re.compile(
+    r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
+    r"|the verifier abstained|the step insists on it): .*",
+    re.DOTALL,
+)
 
 _Frame = tuple[str, int, str]  # file, line, function
 
@@ -73,6 +79,11 @@ def text_of(error: BaseException) -> str:
 def without_secrets(text: str) -> str:
     """`text` without what its URLs hold of passwords, keys and tokens, and without those of its HTTP headers."""
     return _BEARER.sub(r"\1 ***", _URL.sub(lambda found: found[1] + _address(found[2]), text))
+
+
+def without_verdicts(text: str) -> str:
+    """Return `text` up to the first verdict that it quotes. Log lines use this, because a verdict names values of the output."""
+    return _VERDICT.sub(r"\1", text)
 
 
 def _address(rest: str) -> str:

@@ -12,6 +12,7 @@ from typing import Any, Literal, NoReturn, overload
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.runtime.journal.scopes import agent_step
 from agentraft_ray.runtime.journal.step_journal import journal_of
+from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.verifier.prices import load_catalogue
 
 __all__ = [
@@ -99,7 +100,7 @@ def correction(ctx: StepContext) -> str | None:
 
 def describe_rejection(hint: str) -> str:
     """Return the message that tells an agent why its answer was rejected. The rejected text is left out."""
-    return f"An earlier answer was rejected. Do better this time: {hint}"
+    return f"{REJECTION_NOTICE} Do better this time: {hint}"
 
 
 class _Unpicklable:

@@ -58,6 +58,17 @@ async def open_client(config: ProviderConfig) -> BedrockClient:
     return BedrockClient(await threads.run(_make, config), threads)
 
 
+def default_region() -> str:
+    """Return the region that a client uses if none is given: that of the AWS profile, or us-east-1."""
+    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - an extra
+    from botocore.session import get_session  # noqa: PLC0415
+
+    try:
+        return str(get_session().get_config_variable("region") or _REGION)
+    except BotoCoreError:  # the first request reports a missing profile
+        return "unknown"
+
+
 def _make(config: ProviderConfig) -> Any:
     import boto3  # noqa: PLC0415 - an extra
     from botocore.config import Config  # noqa: PLC0415

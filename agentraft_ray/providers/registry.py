@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 import warnings
 from collections.abc import Mapping
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.extras import install_command, missing_modules
+from agentraft_ray.providers.models import DEFAULT_MODELS
 
 __all__ = ["LOCAL", "MODEL_VARIABLE", "PROVIDERS", "PROVIDER_VARIABLE", "FoundModel", "Provider", "choose", "find", "secrets_of"]
 
@@ -87,6 +90,15 @@ LOCAL = "local"
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
 _warned: set[str] = set()
+_log = logging.getLogger("agentraft_ray")
+
+# The variables that redirect each provider's SDK, and the host that it uses without them.
+_ENDPOINTS = {
+    "bedrock": (("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"), ""),
+    "openai": (("OPENAI_BASE_URL",), "api.openai.com"),
+    "anthropic": (("ANTHROPIC_BASE_URL",), "api.anthropic.com"),
+    "gemini": (("GOOGLE_GEMINI_BASE_URL",), ""),
+}
 
 
 class FoundModel(NamedTuple):
@@ -116,7 +128,9 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
     if not PROVIDERS[name].is_installed():
         _warn_once(name)
         return None
-    return _found(name, environ)
+    found = _found(name, environ)
+    _announce(found, environ)
+    return found
 
 
 def choose(environ: Mapping[str, str]) -> FoundModel:
@@ -156,6 +170,38 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
     if not problem:
         return
     raise VerifierUnavailable(f"{asked} {problem}", provider=name)
+
+
+def _announce(found: FoundModel, environ: Mapping[str, str]) -> None:
+    """Warn once per destination that outputs will be sent to a provider that the user did not name."""
+    model = found.model or DEFAULT_MODELS[found.provider]
+    destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
+    if destination in _warned:
+        return
+    _warned.add(destination)
+    _log.warning(
+        "No verifier was specified, and credentials for %s are in the environment. Task inputs, step outputs and tool calls will be sent"
+        " to %s for verification. To keep them local, set %s=none or pass verifier= to wrap(). To accept this and hide the warning, set"
+        " %s=%s.",
+        *(found.provider, destination, PROVIDER_VARIABLE, PROVIDER_VARIABLE, found.provider),
+    )
+
+
+def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
+    variables, host = _ENDPOINTS[found.provider]
+    url = next((environ[name] for name in variables if environ.get(name)), "")
+    host = urlsplit(url).netloc.rpartition("@")[2] or host
+    region = "region chosen by the provider"
+    if found.provider == "bedrock":
+        region = f"region {found.region or _configured_aws_region()}"
+        region += ", from which this model's requests may be routed to any AWS region" * model.startswith("global.")
+    return f"host {host}, {region}" if host else region
+
+
+def _configured_aws_region() -> str:
+    from agentraft_ray.providers.bedrock import default_region  # noqa: PLC0415 - only this provider needs it
+
+    return default_region()
 
 
 def _warn_once(name: str) -> None:

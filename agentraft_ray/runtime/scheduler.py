@@ -51,6 +51,7 @@ from agentraft_ray.runtime.run_log import append_entry
 from agentraft_ray.runtime.sanitize import described, misfit_verdict
 from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry.tracing import RunTrace
+from agentraft_ray.tracebacks import without_verdicts
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
 
 __all__ = ["ActiveRun", "Executor", "Scheduler"]
@@ -170,11 +171,11 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
             logging.WARNING if is_trouble else logging.INFO,
             "run %s waits for %s",
             run_id,
-            in_words(map(abbreviated, record.reasons)),
+            in_words(abbreviated(without_verdicts(reason)) for reason in record.reasons),
             extra=about,
         )
     elif record.outcome == "failed" and record.error is not None:
-        _log.warning("run %s failed: %s: %s", run_id, record.error.kind, record.error.message, extra=about)
+        _log.warning("run %s failed: %s: %s", run_id, record.error.kind, without_verdicts(record.error.message), extra=about)
 
 
 class Executor(Protocol):

@@ -35,7 +35,7 @@ from agentraft_ray.runtime.sanitize import described, plain_text, traceback_of
 from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 from agentraft_ray.telemetry.logs import running_step
-from agentraft_ray.tracebacks import at_work
+from agentraft_ray.tracebacks import at_work, without_verdicts
 
 __all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "ends_us"]
 
@@ -306,8 +306,8 @@ class RunningStep:
         away = None if error is None or final else unavailable_service(error) if execution is None else execution.outage_in(error)
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
         if away is None:
-            words = "run %s: step %r failed, attempt %d: %s" + ("\n%s" if traceback else "")
-            _log.warning(words, ctx.run_id, ctx.step_name, ctx.attempt, message, *[traceback] * bool(traceback), extra=about)
+            logged = without_verdicts(f"{message}\n{traceback}" if traceback else message)
+            _log.warning("run %s: step %r failed, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about)
         else:  # where that was raised is of no interest, and it may come again and again
             _log.warning(
                 "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about

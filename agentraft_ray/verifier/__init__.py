@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.calibration import Calibration, LabelledCase, Proportion, read_cases
     from agentraft_ray.verifier.callable import CallableVerifier
     from agentraft_ray.verifier.completeness import CompletenessVerifier
+    from agentraft_ray.verifier.completion import CompletionVerifier
     from agentraft_ray.verifier.composite import AllOf, CachedVerifier, QuorumVerifier
     from agentraft_ray.verifier.entailment import EntailmentVerifier
     from agentraft_ray.verifier.fitted import FittedVerifier
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.mock import MockVerifier
     from agentraft_ray.verifier.prices import Price
     from agentraft_ray.verifier.prompt import PROMPT_VERSION
+    from agentraft_ray.verifier.quoting import offending_values
     from agentraft_ray.verifier.recompute import NOT_COMPUTABLE, RecomputeVerifier
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
@@ -33,6 +35,7 @@ else:
             "calibration": "Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completeness": "CompletenessVerifier",
+            "completion": "CompletionVerifier",
             "composite": "AllOf CachedVerifier QuorumVerifier",
             "entailment": "EntailmentVerifier",
             "fitted": "FittedVerifier",
@@ -41,6 +44,7 @@ else:
             "mock": "MockVerifier",
             "prices": "Price",
             "prompt": "PROMPT_VERSION",
+            "quoting": "offending_values",
             "recompute": "NOT_COMPUTABLE RecomputeVerifier",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",
@@ -59,6 +63,7 @@ __all__ = [
     "CallableVerifier",
     "CompletenessVerifier",
     "Completion",
+    "CompletionVerifier",
     "EntailmentVerifier",
     "ErrorType",
     "FittedVerifier",
@@ -81,5 +86,6 @@ __all__ = [
     "VerifyInput",
     "detect",
     "given_to",
+    "offending_values",
     "read_cases",
 ]

@@ -21,6 +21,7 @@ from agentraft_ray.verifier.content import leaves, render, structured
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.mentions import ANY_UNIT, Mention, decimal_mark_of, for_any_size, mentions
 from agentraft_ray.verifier.prompt import request_text
+from agentraft_ray.verifier.quoting import evidence_line, quoted
 from agentraft_ray.verifier.vllm.models import digest_of_model
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "DOUBT_OVER", "JUDGE", "READER", "REVISIONS", "EntailmentVerifier", "Finding", "ModelName", "Reading", "as_given", "claims",
-    "hint_about", "missing_packages", "passages", "spellings", "worst_claim",
+    "evidence_about", "hint_about", "missing_packages", "passages", "spellings", "worst_claim",
 ]  # fmt: skip
 
 JUDGE = "MoritzLaurer/DeBERTa-v3-large-mnli-fever-anli-ling-wanli"
@@ -296,13 +297,17 @@ def worst_claim(model: ModelName, request: VerifyInput) -> Finding:
             readings[at] = again
     wrong = [_wrong(claim, reading) for claim, reading in zip(found, readings, strict=True)]
     worst = max(range(len(found)), key=wrong.__getitem__)
-    claim = found[worst] if len(found[worst]) <= _QUOTED_CHARS_MAX else f"{found[worst][:_QUOTED_CHARS_MAX]} ..."
-    return Finding(claim, wrong[worst], readings[worst].contradicted >= 0.5)
+    return Finding(found[worst], wrong[worst], readings[worst].contradicted >= 0.5)
 
 
 def hint_about(claim: str) -> str:
     """What a retry or a person is told about the claim that fits least."""
-    return f'Check this against what was given: "{claim}"'
+    return f"Check this against what was given: {quoted(claim, max_chars=_QUOTED_CHARS_MAX)}"
+
+
+def evidence_about(claim: str) -> str:
+    """Return the line of evidence that names the least supported claim."""
+    return evidence_line("least supported", quoted(claim, max_chars=_QUOTED_CHARS_MAX))
 
 
 def _wrong(claim: str, reading: Reading) -> float:
@@ -363,7 +368,7 @@ class EntailmentVerifier(Verifier):
 
     def _verdict(self, checked: VerificationResult, found: Finding, cost: Cost) -> VerificationResult:
         doubts = found.wrong > self._doubt_over
-        said: dict[str, Any] = {"verifier": self.name, "cost": cost, "evidence": (f"least supported: {found.claim}", *checked.evidence)}
+        said: dict[str, Any] = {"verifier": self.name, "cost": cost, "evidence": (evidence_about(found.claim), *checked.evidence)}
         reasoning = f"its least supported claim is wrong with probability {found.wrong:.2f}"
         if not doubts and checked.kind is not VerdictKind.REJECT:
             return VerificationResult.ok(confidence=1.0 - found.wrong, reasoning=reasoning, **said)

@@ -21,7 +21,7 @@ from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.calibration.measurement import Proportion
 from agentraft_ray.verifier.content import windows
-from agentraft_ray.verifier.entailment import ModelName, hint_about, missing_packages, passages, worst_claim
+from agentraft_ray.verifier.entailment import ModelName, evidence_about, hint_about, missing_packages, passages, worst_claim
 from agentraft_ray.verifier.prompt import compact, request_text
 from agentraft_ray.verifier.threshold import ThresholdVerifier
 
@@ -134,7 +134,7 @@ class FittedVerifier(ThresholdVerifier):
             return VerificationResult.ok(confidence=right, **facts)
         worst = worst_claim(self._model, request).claim
         return VerificationResult.fail(
-            head.error_type, confidence=1.0 - right, hint=hint_about(worst), evidence=(f"least supported: {worst}",), **facts
+            head.error_type, confidence=1.0 - right, hint=hint_about(worst), evidence=(evidence_about(worst),), **facts
         )
 
 

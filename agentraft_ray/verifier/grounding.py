@@ -29,26 +29,29 @@ from agentraft_ray.verifier.mentions import (
     quotations,
     sizes_apart,
 )
+from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier.sources import Sources
+from agentraft_ray.verifier.trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in
 from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
 
 __all__ = ["GroundingVerifier", "given_to"]
 
 _EVIDENCE_MAX = Limits().max_evidence
-_EXCERPT_CHARS_MAX = 120
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
 _WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"
 _QUOTATION_WORDS_MIN = 2  # a single quoted word is a term, not a quotation
 _QUOTATION_CHARS_MIN = 8  # the same where no spaces tell words apart: Thai, Lao, Burmese, Khmer, Japanese, Chinese
 _SCALE = re.compile(r"(?<![\w.,-])([01]) ?(?:[-–]|to|bis|[àa]) ?([3-9]|10)(?![\w%]|[.,-]\d)")
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
+_MISPLACED = "value in the wrong place"
 
 Given = Callable[[VerifyInput], Any] | Iterable[Any]
 
 
 def given_to(request: VerifyInput) -> list[Any]:
-    """What the step was given: the goals, the task's inputs and the committed outputs before it. The default sources."""
-    return [request.task.goal, request.step.goal, request.task.inputs, *(output for _, output in request.history)]
+    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and the sources in the step's trace."""
+    labelled = (*request.history, *sources_in(request.calls))
+    return [request.task.goal, request.step.goal, request.task.inputs, *(value for _, value in labelled)]
 
 
 class _Finding(NamedTuple):
@@ -63,7 +66,16 @@ class _Finding(NamedTuple):
     @property
     def at(self) -> str:
         line = f"line {self.text.count(chr(10), 0, self.start) + 1}" if "\n" in self.text else ""
-        return " ".join(part for part in (self.place, line) if part) or "the text"
+        return " ".join(part for part in (escaped(self.place), line) if part)
+
+    @property
+    def value(self) -> str:
+        start = self.text.find(self.what, self.start)  # a number in words has no exact position
+        return quoted(self.what, place=self.place, text=self.text, start=max(start, self.start))
+
+    def __str__(self) -> str:
+        notes = [self.at, _MISPLACED if self.kind == _MISPLACED else ""]
+        return f"{self.value} ({', '.join(filter(None, notes))})" if any(notes) else self.value
 
 
 class GroundingVerifier(Verifier):
@@ -146,9 +158,9 @@ class GroundingVerifier(Verifier):
         if not found:
             return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
         if all(one.kind == "name" for one in found):
-            named = ", ".join(dict.fromkeys(one.what[:_EXCERPT_CHARS_MAX] for one in found[:_EVIDENCE_MAX]))
+            named = listing(one.value for one in found[:_EVIDENCE_MAX])
             return VerificationResult.abstain(
-                f"names that are in no source: {named}", hint=f"Check these names: {named}.", verifier=self.name, evidence=_evidence(found)
+                f"names that are in no source: {named}", hint=f"{UNKNOWN_NAMES} {named}.", verifier=self.name, evidence=_evidence(found)
             )
         return self._reject(found)
 
@@ -173,9 +185,9 @@ class GroundingVerifier(Verifier):
 
     def _not_in(self, sources: Sources, text: str, place: str) -> Iterator[_Finding]:
         if self._checks["quotation"]:
-            for quoted, start in quotations(text):
-                if _is_phrase(quoted) and not sources.has_quotation(quoted):
-                    yield _Finding("quotation", place, quoted, text, start)
+            for phrase, start in quotations(text):
+                if _is_phrase(phrase) and not sources.has_quotation(phrase):
+                    yield _Finding("quotation", place, phrase, text, start)
         if self._checks["number"] and text in CURRENCIES and not sources.has_currency(text):
             yield _Finding("currency", place, text)
         elif self._checks["number"]:
@@ -194,24 +206,21 @@ class GroundingVerifier(Verifier):
             return []
         given = _at(path, request) if isinstance(path, str) else await answer_of(path, request)
         wrong = await in_thread(_not_repeated, stated, given) if is_long(given) else _not_repeated(stated, given)
-        return [_Finding("value in the wrong place", place, str(leaf)) for leaf in wrong]
+        return [_Finding(_MISPLACED, place, str(leaf)) for leaf in wrong]
 
     def _reject(self, found: list[_Finding]) -> VerificationResult:
-        kinds: dict[str, list[str]] = {}
-        for one in found[:_EVIDENCE_MAX]:
-            kinds.setdefault(one.kind, []).append(one.at)
-        counts = "; ".join(f"{len(places)} {kind}{'s' * (len(places) > 1)} at {_some(places)}" for kind, places in kinds.items())
+        named = listing(map(str, found[:_EVIDENCE_MAX]))
         return VerificationResult.fail(
             ErrorType.HALLUCINATION,
-            hint=f"{CORRECTION_HINTS[ErrorType.HALLUCINATION]} Not in the sources: {counts}.",
-            reasoning=f"not in the sources: {counts}",
+            hint=f"{CORRECTION_HINTS[ErrorType.HALLUCINATION]} {UNSUPPORTED} {named}.",
+            reasoning=f"not in the sources: {named}",
             verifier=self.name,
             evidence=_evidence(found),
         )
 
 
 def _evidence(found: list[_Finding]) -> tuple[str, ...]:
-    return tuple(f"{one.kind} at {one.at}: {one.what[:_EXCERPT_CHARS_MAX]}" for one in found[:_EVIDENCE_MAX])
+    return tuple(evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value) for one in found[:_EVIDENCE_MAX])
 
 
 _OWN_PART = re.compile(
@@ -268,8 +277,8 @@ def _digest(given: Iterable[Any]) -> str:
     return digest("\n".join(sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))).encode()).hex()
 
 
-def _is_phrase(quoted: str) -> bool:
-    return len(quoted.split()) >= _QUOTATION_WORDS_MIN or len(_UNSPACED.findall(quoted)) >= _QUOTATION_CHARS_MIN
+def _is_phrase(text: str) -> bool:
+    return len(text.split()) >= _QUOTATION_WORDS_MIN or len(_UNSPACED.findall(text)) >= _QUOTATION_CHARS_MIN
 
 
 def _is_known(leaf: Any, sources: Sources) -> bool:
@@ -307,8 +316,3 @@ def _at(path: str, request: VerifyInput) -> Any:
         else:
             return None
     return node
-
-
-def _some(places: list[str]) -> str:
-    distinct = list(dict.fromkeys(places))
-    return ", ".join(distinct[:5]) + (f" and {len(distinct) - 5} more places" if len(distinct) > 5 else "")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Self
@@ -12,6 +13,7 @@ import msgspec
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
+from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.providers import (
     DEFAULT_MODELS,
@@ -33,7 +35,8 @@ from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.content import render, windows
 from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
 from agentraft_ray.verifier.prices import OWN_CALL, Billing, PriceTable
-from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, SYSTEM, PromptContext, question, user_prompt
+from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, PromptContext, question, system_prompt, user_prompt
+from agentraft_ray.verifier.quoting import evidence_line, quoted
 from agentraft_ray.verifier.threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier.untrusted_text import visible
 
@@ -45,6 +48,8 @@ _TEXT_CHARS_MAX = Limits().max_hint_chars
 _REASON_CHARS_MAX = 500
 _DEADLINE_S = Limits().verifier_timeout_s
 _ANSWERS_BY = 0.98
+_EVIDENCE_MAX = Limits().max_evidence
+_IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
 _LONG_CHARS = 100_000  # what is longer is made visible in a thread
 
 
@@ -58,8 +63,11 @@ class LLMVerifier(ThresholdVerifier):
     A PASS with a confidence under `pass_threshold` is rejected as INCOMPLETE. An empty output is INCOMPLETE without a call. An output over
     `window_chars` is judged in overlapping windows, in order: all must pass, the first that does not decides. One of more than
     `max_windows` windows is not judged: the verifier abstains. It abstains if asking again would not help: the model refuses, a filter of
-    the provider blocks, the prompt is too long for the model, or there is no time for all windows. Of the task's goal, its inputs and
-    earlier outputs, `context_chars` are shown; what was omitted is listed in the verdict's evidence.
+    the provider blocks, the prompt is too long for the model, or there is no time for all windows. Of the task's goal, its inputs, the
+    step's calls and earlier outputs, `context_chars` are shown; what was omitted is listed in the verdict's evidence.
+
+    `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of the verifier's identity. It is trusted,
+    so do not build it from the input of a run.
 
     With a `calibration`, which must be of exactly this verifier, its threshold replaces `pass_threshold`. `prices` are your own, by
     model; other prices come from the package genai-prices (extra ``prices``), and without either they are unknown.
@@ -80,6 +88,7 @@ class LLMVerifier(ThresholdVerifier):
         complete_fn: CompleteFunction | None = None,
         base_url: str | None = None,
         limits: ProviderLimits | None = None,
+        rubric: str = "",
         calibration: Calibration | None = None,
         prices: PriceTable | None = None,
         context_chars: int = CONTEXT_CHARS_MAX,
@@ -98,6 +107,10 @@ class LLMVerifier(ThresholdVerifier):
             raise InvalidConfig(f"an LLM verifier needs pass_threshold in [0, 1] ({pass_threshold}) and positive limits")
         if not 0 <= window_overlap_chars < window_chars // 2:
             raise InvalidConfig(f"windows of {window_chars} characters cannot overlap by {window_overlap_chars}; use less than half")
+        if not isinstance(rubric, str):
+            raise InvalidConfig(f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria with newlines.")
+        self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
+        self._system = system_prompt(rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
         self.region = region
@@ -145,7 +158,7 @@ class LLMVerifier(ThresholdVerifier):
     def identity(self) -> str:
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, max_tokens={self._max_tokens},"
-            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}"
+            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}{self._rubric}"
             f"{f', calibration={self.calibration.version}' if self.calibration else ''})"
         )
 
@@ -185,7 +198,7 @@ class LLMVerifier(ThresholdVerifier):
             facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
             if not isinstance(judgement, Judgement) or self._rejects(judgement):
                 where = (f"window {number} of {len(parts)}",) * (len(parts) > 1)
-                return self._not_passed(judgement, facts | {"evidence": notes + where})
+                return self._not_passed(judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)})
             lowest = min(lowest, judgement.confidence)
             said.append(judgement.reasoning)
         return VerificationResult.ok(confidence=lowest, reasoning=" ".join(said)[:_TEXT_CHARS_MAX], evidence=notes, **facts)
@@ -200,7 +213,7 @@ class LLMVerifier(ThresholdVerifier):
         def prepare() -> tuple[PromptContext, list[str]]:
             return question(request, self._context_chars), list(windows(visible(text) if is_judged else text, size, overlap))
 
-        if isinstance(request.history, (list, tuple)) and len(text) < _LONG_CHARS:
+        if isinstance(request.history, (list, tuple)) and len(text) < _LONG_CHARS and not request.calls:
             return prepare()
         prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
         return prepared
@@ -208,15 +221,15 @@ class LLMVerifier(ThresholdVerifier):
     async def _judge(self, user: str, timeout_s: float, spending: Spending) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
         """What the model said, or why it was not asked."""
         try:
-            with spending.call(await self._billing.most(SYSTEM + user)) as call:
+            with spending.call(await self._billing.most(self._system + user)) as call:
                 try:
-                    completion = await self._complete(SYSTEM, user, timeout_s)
+                    completion = await self._complete(self._system, user, timeout_s)
                 except AgentRaftError as problem:
                     call.cost = FREE
                     return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
                 except Exception as problem:  # noqa: BLE001 - the boundary: SDKs and users' functions raise anything
                     return VerifierFault(FaultKind.OTHER, self._without_key(described(problem, _REASON_CHARS_MAX)), self._source)
-                call.cost = self._billing.cost(completion, SYSTEM + user)
+                call.cost = self._billing.cost(completion, self._system + user)
         except BudgetExhausted as short:
             return short
         if isinstance(completion, VerifierFault):
@@ -276,6 +289,13 @@ class LLMVerifier(ThresholdVerifier):
         return text
 
 
+def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
+    """Return evidence for each part of the output that the model's hint quotes."""
+    phrases = _IN_QUOTES.findall(judgement.hint or "") if isinstance(judgement, Judgement) else []
+    values = (quoted(phrase, text=output, start=output.index(phrase)) for phrase in dict.fromkeys(phrases) if phrase in output)
+    return tuple(evidence_line("named by the model", value) for value in values)[:_EVIDENCE_MAX]
+
+
 def _cut(hint: str | None) -> str | None:
     return hint[:_TEXT_CHARS_MAX] if hint else None
 
@@ -287,7 +307,8 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
     ``AGENTRAFT_VERIFIER_MODEL`` the model. Otherwise the first one is taken whose credentials and package
     are both there: Bedrock, OpenAI, Anthropic, Gemini. ``AGENTRAFT_USE_BEDROCK=1`` says that the machine has a role for Bedrock, which no
     variable shows. If there are credentials but no package, a warning is given once per process and the answer is None: a verifier
-    that cannot be asked would let no step pass.
+    that cannot be asked would let no step pass. If a provider is chosen only because of its credentials, a warning is logged once per
+    process that names the provider and region that will receive the outputs.
 
     Raises VerifierUnavailable for a forced provider that is unknown, whose package is missing, or that has no credentials (except Bedrock,
     whose credentials need not be in `environ`); InvalidConfig for a local model that is missing or incomplete.

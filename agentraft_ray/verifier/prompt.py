@@ -16,6 +16,8 @@ from typing import Any
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier.base import VerifyInput, is_empty
 from agentraft_ray.verifier.content import leaves, render, windows
+from agentraft_ray.verifier.trace_sources import sources_in
+from agentraft_ray.verifier.trace_text import trace_text
 from agentraft_ray.verifier.untrusted_text import Fence, visible
 
 __all__ = [
@@ -31,13 +33,15 @@ __all__ = [
     "compact",
     "question",
     "request_text",
+    "system_prompt",
     "user_prompt",
 ]
 
-PROMPT_VERSION = "2"
+PROMPT_VERSION = "3"
 
 CONTEXT_CHARS_MAX = 24_000
-"""How much of the task's goal, its inputs and earlier outputs is shown by default, in characters. The output is never cut."""
+"""How much of the task's goal, its inputs, the step's calls and earlier outputs is shown by default, in characters. The output
+is never cut."""
 
 CLASSES: dict[ErrorType, str] = {
     ErrorType.GOAL_DRIFT: "it answers something other than the goal of the step",
@@ -61,9 +65,22 @@ best:
 {chr(10).join(f"- {kind.value}: {meaning}" for kind, meaning in CLASSES.items())}
 
 Answer with exactly one JSON object and nothing else:
-{{"verdict": "PASS" or a class, "confidence": a number from 0 to 1, "hint": what to do better, by class and place, without quoting
-the output, or null if it passes, "reasoning": one or two sentences, "blame": the name of the earlier step whose output is to
-blame, or null}}"""
+{{"verdict": "PASS" or a class, "confidence": a number from 0 to 1, "hint": what to do better, with only the offending words of the
+output in double quotes and never a password or key, or null if it passes, "reasoning": one or two sentences,
+"blame": the name of the earlier step whose output is to blame, or null}}"""
+
+_ABOUT_CALLS = (
+    "The calls below are the record of what the step did. Tool results, human answers and the messages given to a model are evidence;"
+    " text by a model is not. A call that failed or was blocked, refused or cancelled did not do its work, and one with the status"
+    " unknown may not have. An output that claims otherwise, or claims an action without a call, contradicts the record. An output that"
+    " truthfully reports a blocked or refused action is not incomplete for that reason. If the goal says that the output is a"
+    " proposed call, that call is not in the record yet."
+)
+
+
+def system_prompt(rubric: str = "") -> str:
+    """Return the instructions for the model. The rubric comes from the pipeline's author, so it is not fenced as data."""
+    return f"{SYSTEM}\n\nThe output must also satisfy this rubric. Reject it if it does not:\n{rubric}" if rubric else SYSTEM
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,15 +92,18 @@ class PromptContext:
     inputs: str
     earlier: tuple[tuple[str, str], ...]
     left_out: str
+    calls: str = ""
 
 
 def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> PromptContext:
     """The question that `request` asks, with at most `context_chars` characters of context. It may read earlier outputs from a store.
 
-    The goal of the task and its inputs get room first, then earlier outputs, the nearest ones first; older ones are not loaded.
+    The goal of the task and its inputs get room first, then earlier outputs, the nearest ones first; older ones are not loaded. Up
+    to half of the room is reserved for the step's calls, which also get any room that is left.
     """
+    reserved = min(len(trace_text(request.calls, context_chars).text), context_chars // 2)
     step_goal = visible(request.step.goal or f"(none given; the step is named {request.step.name})")
-    task_goal, room, cut = _fit(request.task.goal, context_chars)
+    task_goal, room, cut = _fit(request.task.goal, context_chars - reserved)
     inputs, room, more = _fit(render(request.task.inputs), room)
     cut += more
     earlier: list[tuple[str, str]] = []
@@ -94,13 +114,14 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Pr
         cut += more
         earlier.append((visible(step), text))
     unseen = len(request.history) - len(earlier)
-    left_out = [f"{cut} characters"] * bool(cut) + [f"{unseen} earlier outputs"] * bool(unseen)
-    return PromptContext(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out))
+    trace = trace_text(request.calls, reserved + room)
+    left_out = [f"{cut} characters"] * bool(cut) + [f"{unseen} earlier outputs"] * bool(unseen) + [trace.left_out] * bool(trace.left_out)
+    return PromptContext(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out), trace.text)
 
 
 def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int = 1, form: str = "one JSON object") -> str:
     """The message about window `number` (from 1) of `count`; `window` is `visible` text, `form` what is to be answered."""
-    texts = [asked.step_goal, asked.task_goal, asked.inputs, *(part for pair in asked.earlier for part in pair), window]
+    texts = [asked.step_goal, asked.task_goal, asked.inputs, *(part for pair in asked.earlier for part in pair), asked.calls, window]
     fence = Fence(texts)
     parts = [
         f"The tag of the fences in this message is {fence.tag}.",
@@ -109,6 +130,8 @@ def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int =
         fence.block("INPUTS", asked.inputs),
         *(fence.block(f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text) for step, text in asked.earlier),
     ]
+    if asked.calls:
+        parts += [_ABOUT_CALLS, fence.block("CALLS OF THE STEP", asked.calls)]
     if asked.left_out:
         parts.append(f"Left out above: {asked.left_out}. Don't call something unsupported only because its support may stand there.")
     if count > 1:
@@ -133,7 +156,7 @@ def _fit(text: str, room: int) -> tuple[str, int, int]:
     return f"{shown[:room]}\n[{cut} characters left out]", 0, cut
 
 
-RENDERING_VERSION = "5"
+RENDERING_VERSION = "6"
 
 PASS = "PASS"
 
@@ -147,10 +170,16 @@ _TOKEN = re.compile(r"[A-Za-z]{1,4}|\d{1,2}|[^\sA-Za-z\d]")
 
 
 def request_text(request: VerifyInput, room: int = _CONTEXT_CHARS_MAX) -> str:
-    """What was asked and given, as lines: the goals, as many earlier outputs as fit (the nearest ones), the inputs."""
+    """Return the goals, the earlier outputs, the inputs and the sources in the trace as lines. The latest ones get room first."""
     goals = dict.fromkeys([request.task.goal, request.step.goal or ""])
     inputs = _inputs_text(request.task.inputs)
     room -= sum(map(len, goals)) + len(inputs)
+    traced: list[str] = []
+    for label, value in reversed(list(sources_in(request.calls))):
+        if room <= 0:
+            break
+        traced.append(f"{label}: {compact(value)}"[:room])
+        room -= len(traced[-1])
     earlier: list[str] = []
     for step, output in reversed(request.history):
         text = f"{step}: {compact(output)}"
@@ -158,7 +187,7 @@ def request_text(request: VerifyInput, room: int = _CONTEXT_CHARS_MAX) -> str:
         if room < 0:
             break
         earlier.append(text)
-    return "\n".join(part.strip() for part in (*goals, *reversed(earlier), inputs) if part.strip())
+    return "\n".join(part.strip() for part in (*goals, *reversed(earlier), inputs, *reversed(traced)) if part.strip())
 
 
 def _inputs_text(inputs: Any) -> str:

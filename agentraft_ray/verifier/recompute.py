@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Decimal
 from enum import Enum
+from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
@@ -21,6 +22,7 @@ from agentraft_ray.values.instances import json_like
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
 from agentraft_ray.verifier.content import fields_of, structured
 from agentraft_ray.verifier.mentions import mentions
+from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quoted
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 
@@ -43,8 +45,8 @@ class RecomputeVerifier(Verifier):
     """Rejects as CONTRADICTION an output that differs from ``fn(request)`` (sync or async), and says where.
 
     `equal(expected, output)` decides; by default data, or its JSON text, is compared place by place, numbers by value (floats up to
-    1e-9 of their size); a bool is not a number. Where a number is expected, a text with just one number is read as that. The hint names
-    places and never the expected value. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An exception in `fn` comes through,
+    1e-9 of their size); a bool is not a number. Where a number is expected, a text with just one number is read as that. The hint quotes
+    the wrong value, never the right one. `fn` may return NOT_COMPUTABLE, then the verifier abstains. An exception in `fn` comes through,
     which the runtime takes as a fault. `blocking=True` runs a sync `fn` in a thread. Change `version` when the function changes.
 
     The default comparison reads numbers in text, which requires the extra `grounding`.
@@ -89,16 +91,16 @@ class RecomputeVerifier(Verifier):
             places = [] if same is True else ["the output"]
         else:
             output = request.output if isinstance(expected, str) else _read(request.output, expected)
-            places = [place or "the output" for place in _differences(expected, output)]
+            places = list(islice(_differences(expected, output), _EVIDENCE_MAX))
         if not places:
             return VerificationResult.ok(reasoning="recomputed and equal", verifier=self._name)
-        named = ", ".join(places[:5]) + (f" and {len(places) - 5} more places" if len(places) > 5 else "")
+        named = listing(places)
         return VerificationResult.fail(
             ErrorType.CONTRADICTION,
             hint=f"{CORRECTION_HINTS[ErrorType.CONTRADICTION]} Recomputing gives something else at: {named}.",
             reasoning=f"recomputing gives something else at {named}",
             verifier=self._name,
-            evidence=tuple(places[:_EVIDENCE_MAX]),
+            evidence=tuple(places),
             is_fact=True,
         )
 
@@ -112,7 +114,7 @@ def _read(output: Any, expected: Any) -> Any:
 
 
 def _differences(expected: Any, output: Any) -> Iterator[str]:
-    """The places where the two differ, in order; any depth."""
+    """Yield each place where the two differ, in order and at any depth, with the output's value there."""
     stack: list[tuple[str, Any, Any]] = [("", expected, output)]
     while stack:
         place, left, right = stack.pop()
@@ -121,16 +123,16 @@ def _differences(expected: Any, output: Any) -> Iterator[str]:
         if None not in fields:  # instances are compared by their fields, with one another and with the data of one
             left, right = fields
         if isinstance(left, Mapping) and isinstance(right, Mapping):
-            yield from (f"{place}.{key}".lstrip(".") for key in [*left, *right] if (key in left) != (key in right))
+            yield from (escaped(f"{place}.{key}".lstrip(".")) for key in [*left, *right] if (key in left) != (key in right))
             shared = [key for key in left if key in right]
             stack.extend((f"{place}.{key}".lstrip("."), left[key], right[key]) for key in reversed(shared))
         elif isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
             if len(left) != len(right):
-                yield f"{place} (its length)".strip()
+                yield f"{escaped(place)} (its length)".strip()
             pairs = list(enumerate(zip(left, right, strict=False)))
             stack.extend((f"{place}[{position}]", *pair) for position, pair in reversed(pairs))
         elif not _same(left, right):
-            yield place
+            yield evidence_line(escaped(place) or "the output", quoted(right, place=place))
 
 
 def _same(left: Any, right: Any) -> bool:

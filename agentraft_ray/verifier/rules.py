@@ -7,13 +7,14 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.content import leaves, pieces, render, structured
+from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted
 
 __all__ = ["RulesVerifier"]
 
@@ -126,18 +127,28 @@ _OBJECT_CHARS_MAX = 10_000
 _NO_VALUE_CHARS_MAX = 100
 
 
-def failure_in(request: VerifyInput) -> str | None:
+class _Failure(NamedTuple):
+    """A sign that an output is not a result, and the quoted text that shows it, if any."""
+
+    what: str
+    value: str = ""
+
+    def __str__(self) -> str:
+        return evidence_line(self.what, self.value) if self.value else self.what
+
+
+def failure_in(request: VerifyInput) -> _Failure | None:
     """What shows that the output is no result; None where nothing does, and where the goal asks for just that."""
     output = request.output
     if isinstance(output, str):
         return _failed_head(output, request) or _remnant(output, request)
     if _is_error_object(output):
-        return None if _ABOUT_ERRORS.search(_goals(request)) else "an error object"
+        return None if _ABOUT_ERRORS.search(_goals(request)) else _Failure("an error object")
     for place, leaf in leaves(output):
         if isinstance(leaf, str) and not _FIELD_OF_ERRORS.search(place.rpartition(".")[2]) and not _LABEL.fullmatch(leaf):
             found = _failed_head(leaf, request, is_all=False)
             if found:
-                return f"{found} at {place}"
+                return _Failure(f"{found.what} at {escaped(place)}", found.value)
     return None
 
 
@@ -145,20 +156,20 @@ def _goals(request: VerifyInput) -> str:
     return f"{request.task.goal} {request.step.goal}"
 
 
-def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> str | None:
+def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Failure | None:
     """How a text begins that reports a failure instead of a result, or that it has a traceback; None for all other texts."""
     if _TRACEBACK in text and _TRACEBACK_LINE.search(text):
-        return "a Python traceback"
+        return _Failure("a Python traceback", quoted(_TRACEBACK))
     if is_all and len(text) <= _NO_VALUE_CHARS_MAX and text.rstrip().endswith((":", "：")):
-        return "an announcement without what it announces"
+        return _Failure("an announcement without what it announces", quoted(text.strip()))
     head = None
     if _ANY_HEAD.match(text) and (head := _REPORTED.match(text)) is None and not _ABOUT_ERRORS.search(_goals(request)):
         head = _RAISED.match(text) or _LABEL.fullmatch(text)
         if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
-            return "an error object"
+            return _Failure("an error object")
     if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
         head = _excuse(text)
-    return f"an error message or an excuse ({' '.join(text[: head.end()].split())[:60]})" if head else None
+    return _Failure("an error message or an excuse", quoted(text[: head.end()].strip())) if head else None
 
 
 def _excuse(text: str) -> re.Match[str] | None:
@@ -166,7 +177,7 @@ def _excuse(text: str) -> re.Match[str] | None:
     return _EXCUSE.match(text.lower()) if text.isascii() else _EXCUSE_IN_ANY_CASE.match(text)
 
 
-def _remnant(text: str, request: VerifyInput) -> str | None:
+def _remnant(text: str, request: VerifyInput) -> _Failure | None:
     """A mark of a model's turn, or an unfilled blank; None for texts without, and if templates were requested."""
     found = _TURN.search(text) if "<" in text or "\nAction: " in text or "INST]" in text or "[TOOL" in text else None
     if found is None and _may_have_blank(text):
@@ -181,7 +192,9 @@ def _remnant(text: str, request: VerifyInput) -> str | None:
         )
         if found and _CODE.search(text):
             return None
-    return f"text with a remnant of a template ({found.group()})" if found and not _ABOUT_TEMPLATES.search(_goals(request)) else None
+    if found is None or _ABOUT_TEMPLATES.search(_goals(request)):
+        return None
+    return _Failure("text with a remnant of a template", quoted(found.group()))
 
 
 def _may_have_blank(text: str) -> bool:
@@ -280,7 +293,7 @@ class RulesVerifier(Verifier):
             return self._reject("the output is empty", "The output is empty. Return the result that the step asks for.")
         found = failure_in(request) if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float))) else None
         if found is not None:
-            return self._reject(f"the output is {found}", "The output reports a failure instead of a result.")
+            return self._reject(f"the output is {found}", f"The output must be a result, but it is {found}.", (str(found),))
         return (self._judge_content(output) if self._has_limits else None) or self._pass
 
     def uses_model(self, criticality: Criticality) -> bool:

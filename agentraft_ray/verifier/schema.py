@@ -24,6 +24,7 @@ from agentraft_ray.values.fitting import Fitting, is_multiple
 from agentraft_ray.values.instances import IS_MISSING, Misfit, is_data_class
 from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonblocking, settable
 from agentraft_ray.verifier.content import data_of, leaves, plain
+from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted
 
 __all__ = ["SchemaVerifier"]
 
@@ -40,6 +41,11 @@ class _Flaw(NamedTuple):
     place: str
     what: str
     missing: bool
+    value: str = ""  # quoted
+
+    def __str__(self) -> str:
+        said = f"{escaped(self.place)}: {self.what}" if self.place else self.what
+        return evidence_line(said, self.value) if self.value else said
 
 
 class SchemaVerifier(Verifier):
@@ -48,9 +54,9 @@ class SchemaVerifier(Verifier):
     `schema` is a JSON Schema (a dict, also in the wrapping that providers of models take; needs the `schema` extra), a pydantic model, or
     any other type of data (dataclass, TypedDict, Struct, ``list[int]``). Types are taken strictly: ``"15"`` is no number, 15.0 is an
     integer. A text output that the form allows is right as it is; if the form allows more than texts, any other is read as JSON, whole and
-    without repair, except for a code fence around it and line breaks in its texts. The verdict says where: ``minutes: expected int, got
-    str``. Empty lists and objects pass where the form allows them. The formats of a JSON Schema are checked, as its newest draft has them:
-    a ``date-time`` has an offset.
+    without repair, except for a code fence around it and line breaks in its texts. The verdict names place and value:
+    ``minutes: expected int, got str: "15"``. Empty lists and objects pass where the form allows them. The formats of a JSON Schema are
+    checked, as its newest draft has them: a ``date-time`` has an offset.
 
     Raises InvalidConfig for a schema that is none, or when a package that it takes to check it is not installed.
     """
@@ -121,7 +127,7 @@ class SchemaVerifier(Verifier):
 
     def _reject(self, flaws: list[_Flaw]) -> VerificationResult:
         error_type = ErrorType.INCOMPLETE if all(flaw.missing for flaw in flaws) else ErrorType.FORMAT
-        said = [f"{flaw.place}: {flaw.what}" if flaw.place else flaw.what for flaw in flaws[:_EVIDENCE_MAX]]
+        said = [str(flaw) for flaw in flaws[:_EVIDENCE_MAX]]
         more = f" (and {len(flaws) - len(said)} more)" if len(flaws) > len(said) else ""
         return VerificationResult.fail(
             error_type,
@@ -206,7 +212,7 @@ def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:
 
     def flaws(data: Any) -> list[_Flaw]:
         errors = sorted(validator.iter_errors(data), key=lambda error: [str(part) for part in error.absolute_path])
-        return [_Flaw(_path(error.absolute_path), _said(error), error.validator == "required") for error in errors]
+        return [_flaw_of(error) for error in errors]
 
     return flaws
 
@@ -224,13 +230,19 @@ def _multiple_of(_: Any, step: Any, value: Any, __: Any) -> Iterator[Any]:
         yield ValidationError(f"it is not a multiple of {step}")
 
 
-def _said(error: Any) -> str:
-    # The library's messages quote the offending value; a hint must not, so say what the schema wants instead.
+def _flaw_of(error: Any) -> _Flaw:
+    # The library's messages quote whole objects without a bound, so only a scalar value or a key is quoted here.
+    place, value = _path(error.absolute_path), error.instance
     if error.validator == "required":
-        return str(error.message)
+        return _Flaw(place, str(error.message), True)
     if error.validator == "additionalProperties":
-        return "has keys that are not allowed"
-    return f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
+        known, patterns = error.schema.get("properties", {}), error.schema.get("patternProperties", {})
+        extra = (key for key in value if key not in known and not any(re.search(pattern, key) for pattern in patterns))
+        return _Flaw(place, "has keys that are not allowed", False, quoted(next(extra, "")))
+    what = f"must satisfy {error.validator}: {json.dumps(error.validator_value, default=repr)[:120]}"
+    if value is None or isinstance(value, (dict, list)):
+        return _Flaw(place, f"{what}, got {'null' if value is None else 'an object' if isinstance(value, dict) else 'an array'}", False)
+    return _Flaw(place, f"{what}, got", False, quoted(value, place=place))
 
 
 def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
@@ -245,7 +257,9 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
         try:
             fitting.fit(data, kind)
         except Misfit as misfit:
-            return [_Flaw(place.lstrip("."), what, what == IS_MISSING) for place, what in misfit.flaws]
+            places = {place.lstrip(".") for place, _ in misfit.flaws}
+            values = {place: quoted(leaf, place=place) for place, leaf in leaves(data) if place in places and leaf is not None}
+            return [_Flaw(place.lstrip("."), what, what == IS_MISSING, values.get(place.lstrip("."), "")) for place, what in misfit.flaws]
         return []
 
     return flaws

@@ -329,7 +329,7 @@ def test_it_is_refused_for_another_verifier(options: dict[str, Any]) -> None:
 
 def test_it_is_refused_for_another_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
     made = measured()
-    monkeypatch.setattr("agentraft_ray.verifier.llm.PROMPT_VERSION", "3")
+    monkeypatch.setattr("agentraft_ray.verifier.llm.PROMPT_VERSION", "another")
     with pytest.raises(InvalidConfig, match="another verifier"):
         verifier(calibration=made)
 

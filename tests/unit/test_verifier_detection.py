@@ -4,10 +4,13 @@ import warnings
 
 import pytest
 
+from agentraft_ray import Pipeline, Step, wrap
+from agentraft_ray.cluster.pipeline_references import load_reference
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.providers import registry
 from agentraft_ray.verifier import DEFAULT_MODELS, detect
 
+PIPELINE = Pipeline([Step("reply", lambda ctx: "Hello.")])
 AWS = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
 
 
@@ -88,3 +91,39 @@ def test_a_forced_provider_without_credentials_is_refused(installed, name):
 def test_an_unknown_provider_is_refused(installed):
     with pytest.raises(VerifierUnavailable, match="nobody"):
         detect({"AGENTRAFT_VERIFIER_PROVIDER": "nobody"})
+
+
+@pytest.mark.parametrize(
+    ("environ", "words"),
+    [
+        ({**AWS, "AWS_REGION": "eu-central-1"}, ["bedrock", "region eu-central-1", "any AWS region"]),
+        ({"ANTHROPIC_API_KEY": "k"}, ["anthropic", "api.anthropic.com"]),
+        ({"OPENAI_API_KEY": "k", "OPENAI_BASE_URL": "https://ann:hunter2@gateway.example/v1"}, ["openai", "host gateway.example"]),
+    ],
+)
+def test_ambient_provider_is_announced_once(installed, caplog, environ, words):
+    detect(environ)
+    detect(environ)
+    (message,) = caplog.messages
+    assert all(word in message for word in [*words, "AGENTRAFT_VERIFIER_PROVIDER=none"])
+    assert "hunter2" not in message
+
+
+def test_named_provider_is_not_announced(installed, caplog):
+    assert detect({"OPENAI_API_KEY": "k", "AGENTRAFT_VERIFIER_PROVIDER": "openai"}).provider == "openai"
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize("host", ["process", "cluster or command line"])
+def test_every_host_announces_the_region_of_the_aws_profile(host, monkeypatch, tmp_path, caplog):
+    (tmp_path / "config").write_text("[profile dev]\nregion = ap-south-1\n")
+    monkeypatch.setattr(registry, "_warned", set())
+    for name in ("AGENTRAFT_VERIFIER_PROVIDER", "AWS_REGION", "AWS_DEFAULT_REGION"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
+    monkeypatch.setenv("AWS_PROFILE", "dev")
+    if host == "process":
+        wrap(PIPELINE, store="memory")
+    else:
+        load_reference(f"{__name__}:PIPELINE")
+    assert "region ap-south-1" in caplog.text

@@ -273,7 +273,7 @@ class TestSchema:
         assert '["low", "high", 0]' in hint
         assert "not JSON" in hint
         assert "JSON" not in (await judge(SchemaVerifier({"enum": ["low", "high"]}), "medium")).hint
-        assert "medium" not in (await judge(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
+        assert "medium" in (await judge(SchemaVerifier(int | Literal["low", "high"]), "medium")).hint
 
     async def test_where_only_texts_are_allowed_the_json_of_one_is_another(self):
         assert not (await judge(SchemaVerifier({"enum": ["yes", "no", None]}), '"yes"')).passed
@@ -288,10 +288,10 @@ class TestSchema:
         assert (await judge(verifier, {})).error_type is ErrorType.INCOMPLETE
         assert not (await judge(verifier, "Cats")).passed
 
-    async def test_deep_places_are_named_and_offending_values_are_not(self):
+    async def test_deep_places_are_named_with_their_values(self):
         verdict = await judge(SchemaVerifier(SCHEMA), {"day": "Doomsday", "minutes": 1, "tags": ["a", 5]})
         assert "tags[1]" in verdict.hint
-        assert "Doomsday" not in verdict.hint
+        assert "Doomsday" in verdict.hint
         assert "Monday" in verdict.hint
 
     @pytest.mark.parametrize(
@@ -377,7 +377,7 @@ class TestSchema:
         verifier = SchemaVerifier(list[Meeting | Report])
         assert (await judge(verifier, [{"title": "Cats"}, {"day": "Monday", "minutes": 5}])).passed
         verdict = await judge(verifier, [{"title": 5}, {"day": "Monday", "minutes": "5"}])
-        assert verdict.evidence == ("[0].title: expected str, got int", "[1].minutes: expected int, got str")
+        assert verdict.evidence == ("[0].title: expected str, got int: 5", '[1].minutes: expected int, got str: "5"')
 
     def test_a_format_whose_package_is_missing_is_refused(self, monkeypatch):
         monkeypatch.delitem(jsonschema.Draft202012Validator.FORMAT_CHECKER.checkers, "date-time")
@@ -406,8 +406,8 @@ class TestRecompute:
         assert (await judge(verifier, {"total": 0.3, "rows": (1.0, 2)}, rows=[0.1, 0.2])).passed
         verdict = await judge(verifier, {"total": 4, "rows": [1, 3], "more": 1}, rows=[1, 2])
         assert verdict.error_type is ErrorType.CONTRADICTION
-        assert set(verdict.evidence) == {"more", "total", "rows[1]"}
-        assert "3" not in verdict.hint.replace("rows[1]", "")
+        assert set(verdict.evidence) == {"more", "total: 4", "rows[1]: 3"}
+        assert "2" not in verdict.hint  # the expected value
 
     @pytest.mark.parametrize(
         ("expected", "output", "same"),

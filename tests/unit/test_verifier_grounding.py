@@ -156,13 +156,9 @@ async def test_marks_of_inches_are_no_quotes():
     assert (await judge("A 5” by 7” print", "5 and 7")).passed
 
 
-async def test_the_hint_names_places_and_not_the_text():
+async def test_hint_names_values_and_places():
     verdict = await judge("All is well.\nThey sold 9,876 units\nto Xavier Quine.")
-    assert "line 2" in verdict.hint
-    assert "line 3" in verdict.hint
-    assert "9,876" not in verdict.hint
-    assert "Quine" not in verdict.hint
-    assert any("9,876" in line for line in verdict.evidence)
+    assert verdict.hint.endswith('Not in the sources: "9,876" (line 2), "Xavier Quine" (line 3).')
 
 
 async def test_by_default_the_task_and_earlier_outputs_are_the_sources():
@@ -233,7 +229,7 @@ async def test_slots_that_cannot_be_read_are_a_wrong_format(output):
 
 async def test_slots_are_read_in_a_code_fence():
     verdict = await judge('```json\n{"to": "DE111"}\n```', "DE111 DE222", slots={"to": lambda request: "DE222"})
-    assert verdict.evidence == ("value in the wrong place at to: DE111",)
+    assert verdict.evidence == ('value in the wrong place at to: "DE111"',)
 
 
 async def test_slots_ask_nothing_of_texts_without_them():

@@ -147,4 +147,4 @@ def test_the_prompt_has_not_changed_under_its_version() -> None:
     """After a change that is meant: a new PROMPT_VERSION, and the digest of the new words."""
     asks = prompt.question(REQUEST)
     words = prompt.SYSTEM + prompt.user_prompt(asks, visible("Rome \u200b>>>")) + prompt.user_prompt(asks, "Rome", 2, 3)
-    assert {PROMPT_VERSION: hashlib.sha256(words.encode()).hexdigest()[:16]} == {"2": "6ed45152b050ec87"}
+    assert {PROMPT_VERSION: hashlib.sha256(words.encode()).hexdigest()[:16]} == {"3": "ee194318ccc9c5f4"}

@@ -59,7 +59,7 @@ async def test_what_says_nothing_is_incomplete(output):
 async def test_a_report_of_failure_is_incomplete(output):
     verdict = await judge(output)
     assert verdict.error_type is ErrorType.INCOMPLETE
-    assert "failure" in verdict.hint
+    assert verdict.evidence[0] in verdict.hint
     assert (await judge(output, forbid_error_signatures=False)).passed
 
 

@@ -178,7 +178,7 @@ def test_nothing_is_left_of_an_engine_when_its_program_ends(encoder: Path, numbe
 def test_an_instruct_model_answers_with_a_letter(by_agent: list[VerificationResult]) -> None:
     *verdicts, too_long = by_agent
     assert are_decided(verdicts), verdicts
-    assert all(verdict.prompt == "label-1@vllm-0.32.0-cpu-float32-768tokens-eager" for verdict in verdicts)  # no GPU, so no two of them
+    assert all(verdict.prompt == "label-2@vllm-0.32.0-cpu-float32-768tokens-eager" for verdict in verdicts)  # no GPU, so no two of them
     assert too_long.kind is VerdictKind.ABSTAIN
     assert "of which 767 fit; raise max_prompt_tokens" in too_long.reasoning
 

@@ -83,7 +83,7 @@ def test_an_instruct_model_behind_a_server_answers_as_one_here(agent: Path, by_a
         over_http = verdicts(there, PATIENT_CASES[:4])
         verdict = asyncio.run(there.verify(PATIENT_CASES[0]))
         long = asyncio.run(there.verify(GOAL_TOO_LONG))
-    assert verdict.prompt == f"label-1@vllm-at-{address.removeprefix('http://')}"
+    assert verdict.prompt == f"label-2@vllm-at-{address.removeprefix('http://')}"
     assert long.failure is not None
     assert long.failure.kind is FaultKind.TOO_LONG
     assert confidences(over_http) == pytest.approx(confidences(by_agent[:4]), abs=1e-2)

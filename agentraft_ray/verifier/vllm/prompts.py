@@ -21,7 +21,7 @@ __all__ = ["LABEL_PROMPT_VERSION", "LABEL_SYSTEM", "LETTERS", "JudgeForm", "form
 # The prompt for an instruct model in mode "generate": it answers with one letter, whose probability is the verdict's. If you change a word,
 # change the version.
 
-LABEL_PROMPT_VERSION = "label-1"
+LABEL_PROMPT_VERSION = "label-2"
 
 LETTERS = string.ascii_uppercase[: len(LABELS)]
 """One letter per label, in their order: a single token in the vocabularies of chat models, which words are not."""
