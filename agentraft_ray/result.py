@@ -12,8 +12,9 @@ from agentraft_ray import errors
 from agentraft_ray.checkpoint.codec import output_as_json
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
+from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
-from agentraft_ray.protocol.state import REOPENED, RunState, StepHistory
+from agentraft_ray.protocol.state import REOPENED, RunState
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["Commits", "RunResult", "RunStatusName", "StepRun", "error_result", "last_error", "result_of", "standing_of", "steps_of"]

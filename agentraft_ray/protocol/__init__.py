@@ -11,7 +11,8 @@ Events go in, records and commands come out. The host appends the records to the
     transitions   which event leads to which rule, depending on the phase of the attempt
     dispatch      rules: from a ready step to a worker and back
     verification  rules: from an output to a commit, a rejection, or a person who decides
-    budget, calls, outage         rules that these two use
+    commands      rules: approve, deny, answer, wake and cancel
+    budget, calls, outage         rules that the others use
     run, attempt  what the rules work on: the run with all that is under way, and one attempt at a step
     history, announce             what is remembered of failed attempts; the events for observers
 """

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from agentraft_ray.protocol import calls, transitions
+from agentraft_ray.protocol import calls, commands, dispatch, transitions
 from agentraft_ray.protocol.attempt import ASKING, WAITS_OUTSIDE, Phase
 from agentraft_ray.protocol.messages import AnyCommand, AnyEvent, Call, CommandReceived, Ready, ReleasePermit, StepCalled
 from agentraft_ray.protocol.records import RunParked, RunResumed, Wait
@@ -123,13 +123,11 @@ class RunMachine(Run):
         return self._take_next() if self._records or self._commands else None
 
     def take_commands(self) -> Sequence[AnyCommand] | None:
-        """The commands of the next `Ready`, at less cost, if that has no records; else None."""
+        """Return the commands that can run now, or None if records must be appended first."""
         if self._records or self._full:
             return None
-        commands = self._commands
-        if commands:
-            self._commands = []
-        return commands or ()
+        taken, self._commands = self._commands, []
+        return taken
 
     def _take_next(self) -> Ready:
         state = self.state
@@ -203,7 +201,7 @@ class RunMachine(Run):
         for step in sorted(state.ready):
             # An attempt may end immediately.
             while step in state.ready and step not in attempts and state.finished is None and not self.deferred:
-                transitions.open_attempt(self, step)
+                dispatch.open_attempt(self, step)
 
     def _tick(self) -> None:
         self.running_effects = {name: one for name, one in self.running_effects.items() if one.due is None or one.due > self.now}
@@ -220,7 +218,7 @@ class RunMachine(Run):
             self.stop_work(partial(self._take_command, command))  # it stays in the inbox until then, so a crash cannot lose it
             return
         waits = None if self._is_started else self.state.parked
-        transitions.take_command(self, command)
+        commands.take_command(self, command)
         if waits is not None and self.state.parked is None and self.state.finished is None:
             self.persist(RunParked.on(waits, self.now))
 

@@ -1,6 +1,6 @@
 """A run as its owner works on it: the state in its log, the attempts in progress, and the decisions that are not appended yet.
 
-The rules of the protocol (`transitions`, `outage`, `budget`) are functions over a `Run`. They read its state,
+The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions over a `Run`. They read its state,
 and answer with `persist` (a record for the log), `command` (an action that follows the append) and the phase of an attempt.
 """
 

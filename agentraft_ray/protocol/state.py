@@ -16,12 +16,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
-from agentraft_ray.outages import Outage
+from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
 from agentraft_ray.protocol.records import (
     EFFECT_END_STAGES,
-    HUMAN,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -50,7 +49,7 @@ from agentraft_ray.protocol.records import (
 from agentraft_ray.protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "StepHistory", "digest_of_task", "fold"]
+__all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "digest_of_task", "fold"]
 
 
 FAILURE_HINTS = {
@@ -61,90 +60,6 @@ FAILURE_HINTS = {
     FailureCause.NO_MAJORITY.value: "The samples of the last attempt did not agree. Be more precise.",
 }
 """The hint after an attempt that ended without an output, by `FailureCause`."""
-
-
-class StepHistory:
-    """What is remembered of a step that did not commit at once.
-
-    `rejections` and `errors` count in the present lineage, `made` all attempts that ended. `attempt` is the number of the attempt that is
-    open or comes next; it never goes back. `rejected` maps (inputs digest, output digest, `Trace.evidence`) to the records that rejected
-    that output, with None as the evidence of a human's rejection; `judge` is who did so last. `outage` = the service that was unavailable
-    when the last attempt failed. `free_since` = when a rejection first cost no retry in this lineage, 0 for never.
-
-    `feedback` is the attempt number and hint of the latest rejection. `cause` is the `FailureCause` of the last attempt, or "".
-
-    `message` and `evidence` say why the last attempt failed, `traceback` where; the latter two go when the step commits.
-    """
-
-    __slots__ = (
-        "attempt",
-        "cause",
-        "error_type",
-        "errors",
-        "evidence",
-        "failed_at",
-        "feedback",
-        "final",
-        "free_since",
-        "hint",
-        "judge",
-        "lineage",
-        "made",
-        "message",
-        "outage",
-        "rejected",
-        "rejections",
-        "traceback",
-    )
-
-    def __init__(self) -> None:
-        self.lineage = 0
-        self.attempt = 0
-        self.made = 0
-        self.rejections = 0
-        self.errors = 0
-        self.final = False
-        self.hint: str | None = None
-        self.feedback: tuple[int, str] | None = None
-        self.cause = ""
-        self.judge = ""
-        self.message = ""
-        self.evidence: tuple[str, ...] = ()
-        self.traceback = ""
-        self.error_type = ""
-        self.failed_at = 0.0
-        self.outage: Outage | None = None
-        self.free_since = 0.0
-        self.rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = {}
-
-    def start_lineage(self, hint: str | None) -> None:
-        """A rollback closed the open attempts of the step."""
-        self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
-        self.lineage += 1
-        self.attempt += 1
-        self.rejections = self.errors = 0
-        self.final = False
-        self.outage, self.free_since = None, 0.0
-        self.hint = hint
-
-    def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
-        """Remember that an output was rejected. A human's rejection applies to the output with any trace."""
-        certificate = record.certificate
-        key = (certificate.inputs, certificate.output, None if certificate.verifier.startswith(HUMAN) else trace.evidence)
-        self.rejected[key] = (*self.rejected.get(key, ()), record)
-
-    def start_anew(self) -> None:
-        """The run is tried again after its end: all retries are left, and what was rejected is judged again, since a verifier may have
-        been repaired."""
-        self.rejections = self.errors = 0
-        self.final = False
-        self.outage, self.free_since = None, 0.0
-        self.rejected, self.cause = {}, ""
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, StepHistory) and all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
-
-    __hash__ = None  # type: ignore[assignment]
 
 
 T = TypeVar("T")

@@ -18,8 +18,9 @@ from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol import calls, transitions
+from agentraft_ray.protocol import calls, commands, dispatch, transitions, verification
 from agentraft_ray.protocol.attempt import Attempt, Phase
+from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import (
@@ -45,7 +46,7 @@ from agentraft_ray.protocol.records import (
     RunResumed,
 )
 from agentraft_ray.protocol.run import Run
-from agentraft_ray.protocol.state import _APPLY, RunState, StepHistory
+from agentraft_ray.protocol.state import _APPLY, RunState
 from agentraft_ray.runtime import forking
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from tests.simulator.host import Host
@@ -146,7 +147,7 @@ def certifies_anything(certify: Any) -> Any:
 
 def commits_what_was_rejected(_: Any) -> Any:
     def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
-        transitions.commit(run, attempt, certifies_anything(transitions._certify_attempt)(run, attempt, result))
+        verification.commit(run, attempt, certifies_anything(verification._certify_attempt)(run, attempt, result))
 
     return reject
 
@@ -201,7 +202,7 @@ def believes_blame(_: Any) -> Any:
         attempt.phase = Phase.RECHECK
         suspicion = VerificationResult.fail(ErrorType.CONTRADICTION, verifier="blame")
         call = run.open_call(attempt)
-        transitions.rechecked(run, attempt, VerdictReturned(call, suspicion))
+        verification.rechecked(run, attempt, VerdictReturned(call, suspicion))
 
     return recheck
 
@@ -224,7 +225,7 @@ def forgets_claims(claimed: Any) -> Any:
 
 def counts_outages(_: Any) -> Any:
     def met(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:
-        transitions.fail_attempt(run, attempt, event.cause, event.message, event.final, away=event.outage)
+        dispatch.fail_attempt(run, attempt, event.cause, event.message, event.final, away=event.outage)
 
     return met
 
@@ -275,7 +276,7 @@ def first_attempt_again(start_lineage: Any) -> Any:
 def fault_passes(_: Any) -> Any:
     def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
         if attempt.payload is not None:
-            transitions.commit(run, attempt, transitions._certify_attempt(run, attempt, VerificationResult.ok(verifier="first")))
+            verification.commit(run, attempt, verification._certify_attempt(run, attempt, VerificationResult.ok(verifier="first")))
 
     return failed
 
@@ -546,32 +547,32 @@ BUGS: dict[str, Bug] = {
     "no_append_id": planted((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": planted((LogTable, "append", writes_a_retry_again)),
     "reply_of_an_earlier_epoch": planted((RunMachine, "feed", hears_everybody)),
-    "commit_without_certificate": planted((transitions, "reject", commits_what_was_rejected)),
-    "fault_is_a_pass": planted((transitions, "verifier_failed", fault_passes)),
-    "named_time_not_heard": planted((transitions, "verifier_failed", forgets_the_time)),
+    "commit_without_certificate": planted((verification, "reject", commits_what_was_rejected)),
+    "fault_is_a_pass": planted((verification, "verifier_failed", fault_passes)),
+    "named_time_not_heard": planted((verification, "verifier_failed", forgets_the_time)),
     "late_verdict_after_rollback": planted(
         (RunMachine, "abandon_calls", remembers_closed_calls), (RunMachine, "feed", takes_late_verdicts)
     ),
     "rollback_lists_too_little": planted((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
-    "blame_is_believed": planted((transitions, "recheck", believes_blame)),
+    "blame_is_believed": planted((verification, "recheck", believes_blame)),
     "lineage_stays_after_rollback": planted((StepHistory, "start_lineage", same_lineage)),
     "attempts_restart_after_rollback": planted((StepHistory, "start_lineage", first_attempt_again)),
-    "repeat_judged_alike": planted((transitions, "judge", judges_its_own_repeat)),
+    "repeat_judged_alike": planted((verification, "judge", judges_its_own_repeat)),
     "repeat_never_reaches_people": planted((RunState, "rejected_before", takes_opinions_for_facts)),
     "retries_without_end": planted((RunState, "exhausted", always(False))),
     "budget_starts_anew": planted((_APPLY, OwnerClaimed, starts_anew)),
     "budget_starts_anew_with_a_retry": planted((_APPLY, RunReopened, starts_anew)),
     "reservations_refunded_on_claim": planted((_APPLY, OwnerClaimed, refunds_on_claim)),
     "poison_swallowed": planted((_APPLY, OwnerClaimed, forgets_claims)),
-    "outage_costs_retries": planted((transitions, "_found_away", counts_outages)),
+    "outage_costs_retries": planted((dispatch, "_found_away", counts_outages)),
     "workers_without_end": planted((transitions.TRANSITIONS, (Phase.RUNNING, WorkerLost), replaces_workers_for_ever)),
     "timeouts_refunded": planted((RunState, "_keep_reserved", always(None))),
-    "dispatch_without_reservation": planted((transitions, "_send", reserves_nothing)),
-    "approval_of_another_output": planted((transitions, "_is_about", always(True)), (transitions, "_decide_approval", approves_anything)),
+    "dispatch_without_reservation": planted((dispatch, "_send", reserves_nothing)),
+    "approval_of_another_output": planted((commands, "_is_about", always(True)), (commands, "_decide_approval", approves_anything)),
     "approval_by_output_skipped": planted((StepSpec, "asks_a_person", skips_the_function)),
-    "gate_stands_open": planted((transitions, "open_attempt", opens_every_gate)),
-    "command_stays_in_the_inbox": planted((transitions, "take_command", leaves_commands)),
+    "gate_stands_open": planted((dispatch, "open_attempt", opens_every_gate)),
+    "command_stays_in_the_inbox": planted((commands, "take_command", leaves_commands)),
     "cancel_goes_on": planted((RunMachine, "finish", ignores_cancel)),
     "resumed_in_silence": planted((RunMachine, "persist", resumes_in_silence)),
     "finished_twice": planted((RunMachine, "finish", finishes_twice)),
@@ -589,14 +590,14 @@ BUGS: dict[str, Bug] = {
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
     "late_result_dropped": planted((calls, "called_late", always(None))),
     "human_asked_about_a_running_effect": planted((calls, "_already_begun", hides_running_effects)),
-    "parent_not_woken": planted((transitions, "_take_wake", always(None))),
+    "parent_not_woken": planted((commands, "_take_wake", always(None))),
     "effects_undone_by_a_rejection": planted((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": planted((_APPLY, RolledBack, forgets("effects"))),
     "effects_undone_by_a_fork": planted((forking, "_effects_behind", always([]))),
     "equal_calls_are_one": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), takes_equal_calls_for_one)),
     "effect_repeated_by_the_next_owner": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)),
     "last_answer_counts": planted((_APPLY, CommandTaken, hears_the_last_answer)),
-    "answers_wake_nobody": planted((transitions, "answered", always(None))),
+    "answers_wake_nobody": planted((dispatch, "answered", always(None))),
     "children_told_after_the_end": planted((Host, "tell_children", always(True))),
     "children_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("children"))),
 }
