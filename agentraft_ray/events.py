@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+import msgspec
+
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.protocol.messages import Announce
+from agentraft_ray.protocol.messages import Announce, CallSummary
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import Certificate, Remarks
 from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
@@ -21,7 +23,8 @@ _NO_REMARKS = Remarks()
 
 class EventType(str, Enum):
     """Kinds of events; values in lower snake case. STEP_WAITING means that a service of the step is unavailable. STEP_START,
-    STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are live only, the others derive from the log."""
+    STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are live only, the others derive from the log. STEP_CALL reports
+    the end of a call inside a step, and the start of an effect or child run."""
 
     RUN_START = "run_start"
     STEP_START = "step_start"
@@ -39,6 +42,7 @@ class EventType(str, Enum):
     SUSPECT_CLEARED = "suspect_cleared"
     COMMAND_TAKEN = "command_taken"
     STEP_WAITING = "step_waiting"
+    STEP_CALL = "step_call"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +50,7 @@ class Event:
     """One event. `step_index` is -1 and `step_name` "" for events of the whole run; `at` is in seconds since the epoch.
 
     `position` and `n` name the event within the log of `run_id` (position -1: live only); `task_id` is the run id.
+    For STEP_CALL, `call` has the kind, name and status of the call.
     """
 
     type: EventType
@@ -59,6 +64,7 @@ class Event:
     position: int = -1
     n: int = 0
     version: int = EVENT_VERSION
+    call: CallSummary | None = None
 
     @property
     def run_id(self) -> str:
@@ -87,6 +93,7 @@ class Event:
             "verification": self.verification.to_dict() if self.verification else None,
             "detail": self.detail,
             "at": self.at,
+            **({} if self.call is None else {"call": msgspec.structs.asdict(self.call)}),
         }
 
 
@@ -105,6 +112,7 @@ def event_of(run_id: str, plan: Plan, announce: Announce) -> Event:
         announce.at,
         announce.position,
         announce.n,
+        call=announce.summary,
     )
 
 

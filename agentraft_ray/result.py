@@ -9,18 +9,32 @@ from functools import partial
 from typing import Any, Literal, Protocol
 
 from agentraft_ray import errors
-from agentraft_ray.checkpoint.codec import output_as_json
+from agentraft_ray.checkpoint.codec import json_value, output_as_json
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
 from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
 from agentraft_ray.protocol.state import REOPENED, RunState
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
+from agentraft_ray.trace import Action
 
-__all__ = ["Commits", "RunResult", "RunStatusName", "StepRun", "error_result", "last_error", "result_of", "standing_of", "steps_of"]
+__all__ = [
+    "Commits",
+    "RunResult",
+    "RunStatusName",
+    "StepRun",
+    "add_actions",
+    "error_result",
+    "last_error",
+    "result_of",
+    "standing_of",
+    "steps_of",
+]
 
 
 RunStatusName = Literal["succeeded", "failed", "cancelled", "waiting", "running"]
+
+_MAX_NAMED_EFFECTS = 3
 
 
 class StepRun:
@@ -109,6 +123,9 @@ class RunResult:
     "ErrorClass: message" or None. `rollbacks` counts how often a rejected output was discarded and the run went back to a checkpoint.
     `reliability` = committed steps / steps of the pipeline. `resume_at` = seconds since the epoch when the wait may be over, None if
     unknown; a submitted run then resumes by itself.
+
+    `effects` lists the effects that the run and its child runs have started, whatever the status of the run. An effect with the status
+    "unknown" may have happened. `is_generated` is set if a step has made a model call.
     """
 
     task_id: str
@@ -126,6 +143,8 @@ class RunResult:
     error_kind: str = ""
     error_fields: dict[str, Any] = field(default_factory=dict)
     resume_at: float | None = None
+    effects: tuple[Action, ...] = ()
+    is_generated: bool = field(default=False, repr=False)
 
     @property
     def run_id(self) -> str:
@@ -187,6 +206,7 @@ class RunResult:
             "failed_step": self.failed_step.name if self.failed_step is not None else None,
             "waiting_for": list(self.waiting_for),
             "resume_at": self.resume_at,
+            "effects": [json_value(effect.to_dict()) for effect in self.effects],
             "steps": [step.to_dict() for step in self.steps],
             "verified": f"{self.verified_count}/{self.steps_total}",
             "reliability": round(self.reliability, 4),
@@ -220,6 +240,8 @@ class ReadableOutputs(Protocol):
     def record_at(self, position: int) -> Any: ...
 
     async def fetch(self, steps: Iterable[int]) -> dict[int, bytes]: ...
+
+    async def actions(self) -> list[Action]: ...
 
 
 class Commits:
@@ -260,7 +282,20 @@ async def result_of(state: RunState, outputs: ReadableOutputs, commits: Commits,
     if result.success:
         result.output = outputs.decode(last, (await outputs.fetch((last,)))[last])
     result.steps = steps_of(state, outputs, commits)
+    if state.may_have_actions:
+        add_actions(result, await outputs.actions())
     return result
+
+
+def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
+    """Set the effects of a result. The error of a failed or cancelled run then mentions those that may have happened."""
+    result.effects = tuple(actions)
+    standing = [effect.name for effect in result.effects if effect.status != "failed"]
+    if standing and result.status in ("failed", "cancelled"):
+        names = ", ".join(map(repr, standing[:_MAX_NAMED_EFFECTS]))
+        more = f" and {len(standing) - _MAX_NAMED_EFFECTS} more" if len(standing) > _MAX_NAMED_EFFECTS else ""
+        verb = "may have happened" if any(effect.status == "unknown" for effect in result.effects) else "have happened"
+        result.error = f"{result.error} [Effects that {verb} and are not undone: {names}{more}]"
 
 
 def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Sequence[StepRun]:
@@ -280,6 +315,7 @@ def standing_of(state: RunState) -> RunResult:
         verified_count=state.committed,
         steps_total=state.plan.size,
         cost=state.cost,
+        is_generated=state.has_generated,
     )
     if finished is None and state.parked is None:
         result.status, result.error_kind, result.error_fields = "running", "RunWaiting", {"run_id": state.run_id, "reason": "running"}

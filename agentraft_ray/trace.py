@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, get_args
 
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["CallStatus", "Redact", "TraceKind", "TracedCall"]
+__all__ = ["Action", "CallStatus", "Redact", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
@@ -57,3 +57,54 @@ class TracedCall:
     def is_source(self) -> bool:
         """Whether the result counts as evidence for the step's output. Text that a model generated never does."""
         return self.status == "succeeded" and self.kind != "model" and not self.is_generated
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as a dict. `arguments` and `result` are not converted, so they may contain dates or bytes."""
+        cost = {"tokens": self.cost.tokens, "usd": self.cost.usd}
+        return {one.name: getattr(self, one.name) for one in fields(self)} | {"arguments": dict(self.arguments), "cost": cost}
+
+    @staticmethod
+    def from_dict(data: object) -> TracedCall:
+        """Return the call that `to_dict` described. Only "kind" and "name" are required.
+
+        Raises:
+            TypeError: A key is unknown or missing, or a value has the wrong type.
+            ValueError: The kind, the status or the cost is invalid.
+        """
+        if not isinstance(data, Mapping):
+            raise TypeError(f'a call must be an object with "kind" and "name", got {type(data).__name__}')
+        for key, value in data.items():
+            if not isinstance(value, _FIELD_TYPES.get(key, object)):
+                raise TypeError(f"the {key} of a call has the wrong type: {type(value).__name__}")
+        cost = data.get("cost") or {}
+        call = TracedCall(**{**data, "cost": Cost.of(cost.get("tokens", 0), cost.get("usd", 0.0))})
+        for key, allowed in (("kind", get_args(TraceKind)), ("status", get_args(CallStatus))):
+            if getattr(call, key) not in allowed:
+                raise ValueError(f"the {key} of a call must be one of {', '.join(allowed)}, got {getattr(call, key)!r:.50}")
+        return call
+
+
+_FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
+    "name": str,
+    "arguments": Mapping,
+    "error": (str, type(None)),
+    "is_generated": bool,
+    "is_repeat": bool,
+    "depth": int,
+    "started_at": (int, float),
+    "seconds": (int, float),
+    "cost": Mapping,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Action(TracedCall):
+    """An effect in the result of a run. If the log of a child run has expired, an entry of the kind "child_run" stands for its effects.
+
+    Attributes:
+        run_id: The run that requested the effect, which may be a child run.
+        step: The name of the step in that run.
+    """
+
+    run_id: str
+    step: str

@@ -54,12 +54,13 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_record
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.result import Commits, RunResult, StepRun, error_result, steps_of
+from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, error_result, steps_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.runtime.run_log import RunLogs, task_record
+from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.telemetry.tracing import current_trace
 
 __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
@@ -413,7 +414,15 @@ class Subscriber:
             client.forget(self.subscription)
             if teller is not None:
                 teller.cancel()
-        return self.result_from(outcome)
+        return await self.full_result(outcome)
+
+    async def full_result(self, outcome: Outcome) -> RunResult:
+        """Return `result_from(outcome)` with the run's effects. Raises StoreError or LogCorrupted."""
+        result = self.result_from(outcome)
+        if outcome.may_have_actions:
+            state = await RunLogs(self._store, self._cipher).fold(self.run_id)
+            add_actions(result, await CallReader(self._store, self._cipher, self.run_id).actions(state))
+        return result
 
     def result_from(self, outcome: Outcome) -> RunResult:
         """The public result of an outcome; its steps are read from the log on first access."""

@@ -64,6 +64,7 @@ class Results:
         self._decided = 0  # of these, at the last check
         self._looking: concurrent.futures.Future[None] | None = None
         self._reported_at = 0.0
+        self._reading: set[asyncio.Task[None]] = set()
 
     def __iter__(self) -> Iterator[RunResult]:
         if not isinstance(self._tasks, Iterable):
@@ -188,10 +189,27 @@ class Results:
         subscriber.subscription.on_waiting = None  # it refers to the subscriber, which only a full collection would free
         try:
             is_lost = aside is not None and isinstance(ended.exception(), StoreError)  # it waits as well as before
-            result = subscriber.result_from(aside if aside is not None and is_lost else ended.result())
+            outcome = aside if aside is not None and is_lost else ended.result()
+            if outcome.may_have_actions and not is_lost:
+                reading = asyncio.ensure_future(self._end_with_actions(subscriber, outcome))
+                self._reading.add(reading)
+                reading.add_done_callback(self._reading.discard)
+                return
+            result = subscriber.result_from(outcome)
         except AgentRaftError as error:  # of the run, or of an output that does not fit its type any more
             result = self._cluster.failed(self._compiled, subscriber.run_id, error)
         self._end(result)
+
+    async def _end_with_actions(self, subscriber: Subscriber, outcome: Outcome) -> None:
+        """Deliver a result with its effects. If the cluster closes or they cannot be read, the result reports that error."""
+        error: AgentRaftError = StoreUnavailable(CLOSED)
+        result = None
+        try:
+            result = await subscriber.full_result(outcome)
+        except AgentRaftError as raised:
+            error = raised
+        finally:
+            self._end(result or self._cluster.failed(self._compiled, subscriber.run_id, error))
 
     async def _give_back(self) -> None:
         """Make results of the runs that still wait for people. Those that were decided continue, and are checked again."""
@@ -204,7 +222,7 @@ class Results:
             if subscriber.run_id in waiting and self._aside.get(subscriber) is outcome:
                 del self._aside[subscriber]
                 self._cluster.forget(subscriber)
-                self._end(subscriber.result_from(outcome))
+                await self._end_with_actions(subscriber, outcome)
         self._decided = len(self._aside)
         if self._aside:
             await asyncio.sleep(_LOOK_S)

@@ -224,6 +224,8 @@ class Outcome(_Message, frozen=True, tag=1):
     waits: tuple[Wait, ...] = ()
     resume_at: float | None = None
     last_step: str = ""
+    may_have_actions: bool = False  # the client reads them from the log
+    is_generated: bool = False
 
 
 class EventNotification(_Message, frozen=True, tag=2):
@@ -288,6 +290,8 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
         state.parked or (),
         resume_at,
         state.plan.spec.block[-1].name,
+        state.may_have_actions,
+        standing.is_generated,
     )
 
 
@@ -315,6 +319,7 @@ def result_of(outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elap
         error_kind=outcome.error_kind,
         error_fields=fields_of(outcome.error_fields),
         resume_at=outcome.resume_at,
+        is_generated=outcome.is_generated,
     )
 
 

@@ -8,13 +8,19 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
+from agentraft_ray.checkpoint.codec import json_value
+from agentraft_ray.protocol.records import abbreviated
 from agentraft_ray.result import RunResult
+from agentraft_ray.trace import Action
 from agentraft_ray.verifier.untrusted_text import coded, written_out
+
+if TYPE_CHECKING:
+    from agentraft_ray.client.views import ActionView
 
 __all__ = [
     "APPROVAL",
@@ -28,6 +34,7 @@ __all__ = [
     "as_json",
     "clean",
     "count",
+    "describe_action",
     "echo",
     "exit_of",
     "only_results_on_stdout",
@@ -53,6 +60,7 @@ Exit codes:
   130  interrupted; the runs in progress were suspended
 """
 
+_MAX_ARGUMENT_CHARS = 200
 _STOPPED_BY = frozenset({"CircuitBreakerOpen", "BudgetExhausted"})
 _BY_SEVERITY = (INTERRUPTED, FAILED, STOPPED, SUSPENDED, APPROVAL, OK)
 
@@ -168,6 +176,14 @@ def ago(at: float) -> str:
 def count(number: int, what: str) -> str:
     """A number of things in words."""
     return f"{number:,} {what}" + ("" if number == 1 else "s")
+
+
+def describe_action(action: Action | ActionView, run_id: str) -> str:
+    """Return one line about an action of the run `run_id` or of one of its child runs."""
+    arguments = abbreviated(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
+    place = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
+    error = f": {abbreviated(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
+    return f"{action.name} {arguments} in step {place}: {action.status}{error}".replace("\n", " ")
 
 
 def _cell(value: Any) -> str:

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray.checkpoint.codec import output_as_json
+from agentraft_ray.checkpoint.codec import json_value, output_as_json
 from agentraft_ray.cli.options import RunOptions, budget_option, by_option, json_option, pair, run_options, store_options
-from agentraft_ray.cli.output import INTERRUPTED, Printer, clean, count, echo, exit_of, only_results_on_stdout, worst
+from agentraft_ray.cli.output import INTERRUPTED, Printer, clean, count, describe_action, echo, exit_of, only_results_on_stdout, worst
 from agentraft_ray.cli.show import event_line
 from agentraft_ray.cluster.progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -358,6 +358,7 @@ def _document(result: RunResult) -> dict[str, Any]:
         "output": output_as_json(result.output),
         "error": result.error,
         "waiting_for": result.waiting_for,
+        "effects": [json_value(effect.to_dict()) for effect in result.effects],
         "verified": f"{result.verified_count}/{result.steps_total}",
         "rollbacks": result.rollbacks,
         "reliability": round(result.reliability, 4),
@@ -372,6 +373,8 @@ def _print_result(printer: Printer, result: RunResult) -> None:
         printer.line(output if isinstance(output, str) else json.dumps(output, indent=2, ensure_ascii=False))
     elif result.error:
         printer.note(result.error)
+    for effect in result.effects:
+        printer.note(f"effect: {describe_action(effect, result.run_id)}")
     verified = f"{result.verified_count}/{result.steps_total}"
     printer.note(
         f"{result.run_id} {result.status}: verified {verified}, {count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from agentraft_ray.cli.options import client_of, json_option, store_options
-from agentraft_ray.cli.output import Printer, ago, as_json, clean, count
+from agentraft_ray.cli.output import Printer, ago, as_json, clean, count, describe_action
 from agentraft_ray.protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
@@ -180,6 +180,7 @@ def event_line(event: Event) -> str:
         "step_rollback": f"rollback → {event.detail}" if event.detail else "rollback",
         "step_retry": f"retry {event.detail}".rstrip(),
         "step_waiting": "waits",
+        "step_call": event.detail,
         "run_parked": f"waits for {in_words([event.detail])}",
         "command_taken": _without_id(event.detail),
         "suspect_cleared": f"kept, {event.detail}",
@@ -244,6 +245,10 @@ def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
         printer.line(f"decided   already; to resume: agentraft resume {view.run_id}")
     if view.error:
         printer.line(f"error     {view.error}")
+    for effect in view.effects:
+        printer.line(f"effect    {describe_action(effect, view.run_id)}")
+    if view.effects_total > len(view.effects):
+        printer.line(f"          and {view.effects_total - len(view.effects):,} more effects")
     printer.line()
     rows = []
     for step in view.steps_shown:

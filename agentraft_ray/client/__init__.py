@@ -6,6 +6,7 @@ from agentraft_ray.client.client import Client
 from agentraft_ray.client.scoreboard import VerifierScore
 from agentraft_ray.client.summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client.views import (
+    ActionView,
     CostView,
     EntryView,
     NodeView,
@@ -22,6 +23,7 @@ from agentraft_ray.client.views import (
 __all__ = [
     "PAGE_RUNS_MAX",
     "STATUSES",
+    "ActionView",
     "AuditReport",
     "Change",
     "Client",

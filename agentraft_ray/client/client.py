@@ -21,6 +21,7 @@ from agentraft_ray.client.outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client.scoreboard import StoreScores
 from agentraft_ray.client.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
 from agentraft_ray.client.summaries import RunFilter, Summaries, list_page
+from agentraft_ray.client.traces import trace_of_attempt
 from agentraft_ray.client.views import (
     CHILD_RUNS_SHOWN_MAX,
     STEPS_SHOWN_MAX,
@@ -57,6 +58,8 @@ from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.observers import logged_events
 from agentraft_ray.runtime.run_log import RunLogs, is_partial
+from agentraft_ray.runtime.traces import CallReader
+from agentraft_ray.trace import TracedCall
 
 __all__ = ["Client"]
 
@@ -117,7 +120,8 @@ class Client:
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
         fold = await self._current(run_id)
-        view = run_view(fold, meta, owner_alive=owner_alive, steps_from=steps_from, steps_count=steps_count)
+        actions = await CallReader(self.store, self.logs.cipher, run_id).actions(fold.state)
+        view = run_view(fold, meta, actions, owner_alive=owner_alive, steps_from=steps_from, steps_count=steps_count)
         return replace(view, child_waits=await self._child_waits(fold.state))
 
     async def _child_waits(self, state: RunState) -> tuple[WaitView, ...]:
@@ -164,6 +168,22 @@ class Client:
         if not step:
             raise InvalidConfig("which output? Name a step, or a position in the log")
         return await output_now(self.logs, state, _index_of(state, step), (start, count))
+
+    async def trace(self, run_id: str, step: str, attempt: int | None = None) -> tuple[TracedCall, ...]:
+        """Return the calls of one attempt at a step, as its verifier receives them in `VerifyInput.calls`.
+
+        Args:
+            run_id: The run.
+            step: The name of the step.
+            attempt: The number of the attempt, starting at 0, or None for the latest one. It may have been committed, rejected or
+                rolled back, have failed, or still be running.
+
+        Raises:
+            AgentRaftError: The run has no such step or attempt.
+            LogCorrupted: A record or blob is missing or damaged.
+        """
+        await refuse_absent(self.logs, check_run_id(run_id))
+        return await trace_of_attempt(self.logs, run_id, _index_of((await self._current(run_id)).state, step), attempt)
 
     async def rejected(self, run_id: str) -> list[OutputView]:
         """The rejected outputs of a run that were kept (`wrap(keep_rejected=True)`), each with its verdict: the last 100, oldest first."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal
@@ -42,15 +42,17 @@ from agentraft_ray.protocol.records import (
     verdict_in,
 )
 from agentraft_ray.protocol.state import RunState
-from agentraft_ray.result import RunResult, RunStatusName, last_error, standing_of
+from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, standing_of
 from agentraft_ray.runtime.commands import is_undecided
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost
+from agentraft_ray.trace import Action, CallStatus
 
 __all__ = [
     "CHILD_RUNS_SHOWN_MAX",
     "STEPS_SHOWN_MAX",
+    "ActionView",
     "CostView",
     "EntryView",
     "NodeView",
@@ -184,13 +186,28 @@ class WaitView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ActionView:
+    """An effect of a run or of a child run; see `agentraft_ray.trace.Action`. Values are JSON data, and long ones are abbreviated text."""
+
+    run_id: str
+    step: str
+    name: str
+    status: CallStatus
+    arguments: dict[str, Any]
+    result: Any = None
+    error: str | None = None
+    started_at: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RunView(RunSummary):
     """One run in full, but for its log and its outputs. `steps_shown` begins at step `steps_from`.
 
     `charged` = cost with reservations; `budget` = the limits that are set, by name. `inputs` is None where they are too large
     to show. `owner_alive` = the run has a coordinator with a live lease. `waits_since` = seconds since the epoch, 0 for one that does not
     wait. `parent` is the id of the run that started this one. `child_waits` are the decisions that waiting child runs need, for at most
-    `CHILD_RUNS_SHOWN_MAX` of them at a time.
+    `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run
+    and its child runs.
     """
 
     inputs: Any = None
@@ -210,6 +227,8 @@ class RunView(RunSummary):
     graph: tuple[NodeView, ...] = ()
     steps_from: int = 0
     steps_shown: tuple[StepView, ...] = ()
+    effects: tuple[ActionView, ...] = ()
+    effects_total: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -284,14 +303,17 @@ def verdict_view(certificate: Certificate) -> VerdictView:
 
 STEPS_SHOWN_MAX = 500
 CHILD_RUNS_SHOWN_MAX = 25
+MAX_SHOWN_ACTIONS = 200
+_MAX_ACTION_VALUE_CHARS = 4_000
 _INPUTS_BYTES_MAX = 64 * 1024
 _URGENT: tuple[StepStatus, ...] = ("failed", "waiting", "running")  # the name for all repeats of one step
 
 
-def run_view(fold: RunFold, meta: RunMeta, *, owner_alive: bool, steps_from: int, steps_count: int) -> RunView:
+def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_alive: bool, steps_from: int, steps_count: int) -> RunView:
     """The run as its fold has it; `meta` is what the store says of it."""
     state = fold.state
     standing = standing_of(state)
+    add_actions(standing, actions)
     task, policies = state.task, state.plan.policies
     waits = waits_of(state)
     waiting = frozenset(wait.step for wait in waits)
@@ -326,7 +348,28 @@ def run_view(fold: RunFold, meta: RunMeta, *, owner_alive: bool, steps_from: int
         graph=tuple(_nodes(state, standing, waiting)),
         steps_from=steps_from,
         steps_shown=tuple(_step(fold, standing, waiting, step) for step in range(steps_from, last)),
+        effects=tuple(map(_action_view, standing.effects[-MAX_SHOWN_ACTIONS:])),
+        effects_total=len(standing.effects),
     )
+
+
+def _action_view(action: Action) -> ActionView:
+    return ActionView(
+        run_id=action.run_id,
+        step=action.step,
+        name=action.name,
+        status=action.status,
+        arguments={str(name): _bounded(value) for name, value in action.arguments.items()},
+        result=_bounded(action.result),
+        error=action.error,
+        started_at=action.started_at,
+    )
+
+
+def _bounded(value: Any) -> Any:
+    plain = json_value(value)
+    text = plain if isinstance(plain, str) else msgspec.json.encode(plain).decode()
+    return plain if len(text) <= _MAX_ACTION_VALUE_CHARS else abbreviated(text, _MAX_ACTION_VALUE_CHARS)
 
 
 def waits_of(state: RunState) -> tuple[WaitView, ...]:

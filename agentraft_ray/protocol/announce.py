@@ -3,10 +3,11 @@ any log position without a gap."""
 
 from __future__ import annotations
 
-from agentraft_ray.protocol.messages import Announce
+from agentraft_ray.protocol.messages import Announce, CallSummary
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallRecorded,
     CommandTaken,
     OwnerClaimed,
     Record,
@@ -21,6 +22,7 @@ from agentraft_ray.protocol.records import (
     verdict_in,
 )
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.protocol.trace import status_of
 
 __all__ = ["announcements"]
 
@@ -69,7 +71,15 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
         case RunFinished():
             return _finished(record, position)
         case _:
-            return []
+            return _called(record, position) if isinstance(record, CallRecorded) else []
+
+
+def _called(record: CallRecorded, position: int) -> list[Announce]:
+    if record.details is None:
+        return []
+    call = CallSummary(record.details.kind, record.details.name, "started" if record.stage == "began" else status_of(record))
+    detail = f"{call.kind} {call.name} {call.status}"
+    return [Announce("step_call", record.step, record.attempt, position, 0, detail=detail, at=record.at, summary=call)]
 
 
 def _after_failure(state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool) -> list[Announce]:

@@ -15,6 +15,7 @@ from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.protocol.records import CallDetails, CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record, Wait
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
+from agentraft_ray.trace import TraceKind
 
 __all__ = [
     "AcquirePermit",
@@ -23,6 +24,7 @@ __all__ = [
     "AnyEvent",
     "Call",
     "CallAcknowledged",
+    "CallSummary",
     "CancelAttempt",
     "CommandReceived",
     "InnerCall",
@@ -329,6 +331,14 @@ class ShutScope(_Event, frozen=True):
     for_s: float
 
 
+class CallSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A call in an event, without its arguments and result. `status` is that of a `TracedCall`, or "started" for an effect or child run."""
+
+    kind: TraceKind
+    name: str
+    status: str
+
+
 class Announce(_Event, frozen=True):
     """Something that observers want to know. `position` = log position it derives from, -1 for live only; `n` counts within it."""
 
@@ -341,6 +351,7 @@ class Announce(_Event, frozen=True):
     hint: str = ""
     detail: str = ""
     at: float = 0.0
+    summary: CallSummary | None = None
 
 
 AnyCommand = RunStep | Verify | CallAcknowledged | CancelAttempt | AcquirePermit | ReleasePermit | ShutScope | Announce

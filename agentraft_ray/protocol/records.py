@@ -280,6 +280,7 @@ class CallDetails(_Value, frozen=True):
         error: The error text. It is also set if a tool returned a result that reports a failure.
         cost: The tokens and money that the call used, without those of the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
+        has_actions: Whether a child run that has ended lists any actions in its result.
     """
 
     kind: TraceKind
@@ -289,6 +290,7 @@ class CallDetails(_Value, frozen=True):
     error: str = ""
     cost: Cost = FREE
     sample: int = 0
+    has_actions: bool = False
 
 
 class CallRecorded(_Record, frozen=True, tag="called.2"):

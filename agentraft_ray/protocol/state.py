@@ -127,6 +127,7 @@ class RunState:
         "forked_from",
         "former_verifiers",
         "has_answered",
+        "has_generated",
         "head",
         "histories",
         "index",
@@ -193,6 +194,7 @@ class RunState:
         self.parked_at = 0.0
         self.paused_s = 0.0
         self.resumed_at = 0.0  # when the owner of the parked run resumed it, 0 once that has led to progress
+        self.has_generated = False  # a step has made a model call
         self.has_answered = False  # the service that it waited for last is known to work
         self.waits_since = 0.0  # of a parked run: when it began to wait, over all tries since
         self.finished: RunFinished | None = None
@@ -228,6 +230,11 @@ class RunState:
             if step in self.ready:
                 self._made_from[step] = known
         return known
+
+    @property
+    def may_have_actions(self) -> bool:
+        """Whether the run has started an effect or a child run."""
+        return bool(self.effects or self.children)
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
         """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
@@ -469,6 +476,7 @@ class RunState:
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
         entry = entry_of(record, self.index)
+        self.has_generated |= record.is_generated
         if is_effect and record.stage not in ("reused", "waived"):
             self._effect_called(record, entry)
         elif record.question is not None:

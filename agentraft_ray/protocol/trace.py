@@ -47,7 +47,7 @@ EMPTY_TRACE = Trace()
 
 def status_of(record: CallRecorded) -> CallStatus:
     """Return the status of a call whose latest record is `record`."""
-    if record.stage == "cancelled":
+    if record.stage == "cancelled" or (record.stage == "void" and record.error is None):
         return "cancelled"
     if record.stage in ("began", "interrupted"):
         return "unknown"

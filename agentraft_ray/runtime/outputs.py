@@ -27,6 +27,7 @@ from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import CallRecorded, Payload, StepCommitted, TaskRecord, decode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.traces import CallReader
+from agentraft_ray.trace import Action
 from agentraft_ray.values.annotations import UNIONS, classes_within, field_types, namespace_of, parts_of, return_type
 from agentraft_ray.values.fitting import Fitting
 from agentraft_ray.values.instances import Misfit, family_of, is_data_class, is_schema_of_others, kept_as
@@ -474,6 +475,10 @@ class RunOutputs:
                 return (await self.calls.records([position]))[0]
             except StoreUnavailable:
                 await asyncio.sleep(_STORE_PAUSE_S)
+
+    async def actions(self) -> list[Action]:
+        """See `CallReader.actions`."""
+        return await self.calls.actions(self.state)
 
     @property
     def calls(self) -> CallReader:

@@ -268,8 +268,10 @@ class RunLogs:
         """The content of a blob of a run, under any of its names; None if it is gone. Raises LogCorrupted."""
         return await read_blob(self.store, self.cipher, run_id, digest)
 
-    async def replay(self, run_id: str) -> AsyncIterator[tuple[RunState, Record]]:
+    async def replay(self, run_id: str, before: Callable[[RunState, Record], None] | None = None) -> AsyncIterator[tuple[RunState, Record]]:
         """The log of a run from its beginning, checked on the way: every record, with the state after it.
+
+        `before` receives every record with the state before it.
 
         Raises RunNotFound, RunExpired, LogCorrupted.
         """
@@ -278,6 +280,8 @@ class RunLogs:
             batch = await self.store.read(run_id, state.index, MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
+                if before is not None:
+                    before(state, record)
                 state.apply(record, stored)
                 yield state, record
             if len(batch) < MAX_READ_RECORDS:

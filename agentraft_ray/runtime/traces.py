@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import fields
 
 from msgspec.structs import replace
 
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.checkpoint.log_reader import read_blob, read_records
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.protocol.journal import enclosing_paths
 from agentraft_ray.protocol.records import CallRecorded, Payload, decode_record
+from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.protocol.trace import status_of
 from agentraft_ray.runtime.journal.recording import decode_view
-from agentraft_ray.trace import TracedCall
+from agentraft_ray.trace import Action, TracedCall
 
 __all__ = ["CallReader", "build_trace"]
 
@@ -62,6 +65,11 @@ def _traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> Traced
     )
 
 
+def _action(record: CallRecorded, run_id: str, step: str) -> Action:
+    call = _traced_call(record, 0, is_repeat=False)
+    return Action(**{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step)
+
+
 def _data(payload: Payload) -> bytes:
     assert payload.data is not None
     return payload.data
@@ -78,6 +86,31 @@ class CallReader:
     async def trace(self, positions: Sequence[int]) -> tuple[TracedCall, ...]:
         """Return the trace that consists of the records at these ascending log positions."""
         return build_trace(await self.records(positions))
+
+    async def actions(self, state: RunState) -> list[Action]:
+        """Return the effects of the run and of its descendants, in the order in which they started. `state` is the run's state."""
+        actions: list[Action] = []
+        children = dict.fromkeys(state.children, "")  # those that are unfinished or have failed, with the step where it is known
+        for record in await self.records(sorted(effect.position for effect in state.effects.values())):
+            if record.details is None:
+                continue
+            step = state.plan.name(record.step)
+            if record.kind == "effect":
+                actions.append(_action(record, self._run_id, step))
+            elif record.details.has_actions or record.name in children:
+                children[record.name] = step
+        for child, step in children.items():
+            actions += await self._actions_of_child(child, step)
+        return sorted(actions, key=lambda action: action.started_at)
+
+    async def _actions_of_child(self, run_id: str, step: str) -> list[Action]:
+        records = await read_records(self._store, self._cipher, run_id)
+        if records:
+            return await CallReader(self._store, self._cipher, run_id).actions(fold(run_id, records))
+        meta = await self._store.meta(run_id)
+        if meta is None or not meta.expired:  # it has not been created yet
+            return []
+        return [Action(kind="child_run", name=run_id, status="unknown", error="Its log has expired.", run_id=self._run_id, step=step)]
 
     async def records(self, positions: Sequence[int]) -> list[CallRecorded]:
         """Return the records at these ascending log positions, including their blobs."""
@@ -107,11 +140,10 @@ class CallReader:
     async def _loaded(self, payload: Payload | None, position: int) -> Payload | None:
         if payload is None or payload.data is not None:
             return payload
-        for name in self._cipher.blob_names(payload.digest):
-            blob = await self._store.blob(self._run_id, name)
-            if blob is not None:
-                return replace(payload, data=self._cipher.decrypt_blob(self._run_id, name, blob))
-        raise self._missing(position)
+        data = await read_blob(self._store, self._cipher, self._run_id, payload.digest)
+        if data is None:
+            raise self._missing(position)
+        return replace(payload, data=data)
 
     def _missing(self, position: int) -> LogCorrupted:
         message = f"run {self._run_id}: the call at position {position} is no longer in the store. Audit the log."

@@ -24,11 +24,15 @@ from agentraft_ray.protocol.records import (
     CommandTaken,
     OutputProposed,
     Payload,
+    Record,
     RolledBack,
     RunAdmitted,
     StepCommitted,
 )
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.protocol.trace import EMPTY_TRACE, Trace
 from agentraft_ray.runtime.run_log import RunLogs
+from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.verifier.base import GIVEN, VerifyInput
 from agentraft_ray.verifier.calibration.cases import PERSON, LabelledCase, is_in_doubt, keep_cases, keep_label, label_named, read_cases
 from agentraft_ray.verifier.calibration.measurement import Proportion, verdicts_about, verifier_at
@@ -53,8 +57,8 @@ async def finished_cases(store: RunStore, cipher: Cipher | None = None, runs: It
 async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
     """The cases of one run. Raises RunNotFound, LogCorrupted."""
     reader = _Reader(logs, run_id)
-    for position, (record, _) in enumerate(await logs.records(run_id)):
-        await reader.take(record, position)
+    async for state, record in logs.replay(run_id, reader.note_trace):
+        await reader.take(record, state.index - 1)
     return reader.cases()
 
 
@@ -78,6 +82,18 @@ class _Reader:
         self._positions: dict[int, tuple[int, bytes]] = {}
         self._verdicts: dict[tuple[int, bytes], Certificate] = {}
         self._doubts: dict[tuple[int, bytes], str] = {}
+        self._traces: dict[int, Trace] = {}  # of the latest output of each step
+
+    def note_trace(self, state: RunState, record: Record) -> None:
+        """Note the trace of the output that `record` is about. `state` is the state before the record."""
+        if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
+            about = record if isinstance(record, OutputProposed) else record.certificate
+            if isinstance(record, OutputProposed) or about.step not in state.proposed:
+                self._traces[about.step] = state.trace_of(about.step, about.sample)
+
+    def _key(self, step: int, output: bytes) -> tuple[int, bytes]:
+        """Return the identity of a case. The same output is another case if the step's calls provide other evidence."""
+        return step, output + self._traces.get(step, EMPTY_TRACE).evidence
 
     async def take(self, record: Any, position: int) -> None:
         """Process one record."""
@@ -86,12 +102,12 @@ class _Reader:
         elif isinstance(record, OutputProposed):
             await self._keep(record.step, record.attempt, record.output)
             if record.certificate is not None:
-                self._judge((record.step, record.output.digest), record.certificate)
+                self._judge(self._key(record.step, record.output.digest), record.certificate)
         elif isinstance(record, StepCommitted):
             await self._commit(record, position)
         elif isinstance(record, AttemptRejected):
             certificate = record.certificate
-            key = (certificate.step, certificate.output)
+            key = self._key(certificate.step, certificate.output)
             if key not in self._made:
                 await self._keep(certificate.step, certificate.attempt, Payload(certificate.output, 0, None))
             self._judge(key, certificate)
@@ -112,7 +128,7 @@ class _Reader:
             self._doubts[key] = f"{verdict.verifier} said {verdict.kind}, and was {verdict.confidence:.0%} sure"
 
     def _command(self, record: CommandTaken) -> None:
-        key = (record.step, record.output)
+        key = self._key(record.step, record.output)
         if record.kind == "approve":
             if (verdict := self._verdicts.get(key)) and not verdict.passed:
                 self._doubts[key] = f"{verdict.verifier} said {verdict.kind}, a person approved it"
@@ -122,7 +138,7 @@ class _Reader:
 
     async def _commit(self, record: StepCommitted, position: int) -> None:
         step = record.certificate.step
-        key = (step, record.output.digest)
+        key = self._key(step, record.output.digest)
         self._outputs[step] = (await self._keep(step, record.certificate.attempt, record.output), record.output.digest)
         self._positions[position] = key
         self._judge(key, record.certificate)
@@ -160,7 +176,10 @@ class _Reader:
         alone = VerifyInput(task, judged, output, attempt=attempt)
         names = [plan.spec.name, spec.name, request_text(alone), *(digest.hex() for _, _, digest in before)]
         group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]
-        self._made[step, payload.digest] = _Made(replace(alone, history=[(name, earlier) for name, earlier, _ in before]), group)
+        traced = await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(self._traces[step].positions)
+        calls = tuple(replace(call, arguments=_plain(call.arguments), result=_plain(call.result)) for call in traced)
+        history = [(name, earlier) for name, earlier, _ in before]
+        self._made[self._key(step, payload.digest)] = _Made(replace(alone, history=history, calls=calls), group)
         return output
 
     def cases(self) -> list[LabelledCase]:
@@ -175,7 +194,11 @@ class _Reader:
 
 def _as_json(encoded: bytes) -> Any:
     """An encoded output or input as it is in a line of JSON: decimals as numbers, which verifiers compare, dates and the like as texts."""
-    return json_value(_with_numbers(decode_output(encoded)))
+    return _plain(decode_output(encoded))
+
+
+def _plain(value: Any) -> Any:
+    return json_value(_with_numbers(value))
 
 
 def _with_numbers(value: Any) -> Any:

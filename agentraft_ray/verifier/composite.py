@@ -490,6 +490,20 @@ class CachedVerifier(Verifier):
         task, step = request.task, request.step
         if len(request.history) > _LIMITS.max_cached_history:
             return None
+        calls = [
+            (
+                call.kind,
+                call.name,
+                dict(call.arguments),
+                call.result,
+                call.status,
+                call.error,
+                call.is_generated,
+                call.is_repeat,
+                call.depth,
+            )
+            for call in request.calls
+        ]
         try:
             whole = _ENCODER.encode(
                 (
@@ -499,7 +513,9 @@ class CachedVerifier(Verifier):
                     request.output,
                     list(request.history),
                     request.attempt,
-                    [_types_in(one) for one in (request.output, task.inputs, list(request.history))],
+                    calls,
+                    dict(request.arguments),
+                    [_types_in(one) for one in (request.output, task.inputs, list(request.history), calls, request.arguments)],
                 )
             )
         except (TypeError, ValueError, OverflowError, RecursionError, AttributeError):  # no plain data, or text that is no text

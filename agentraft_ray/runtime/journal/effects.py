@@ -340,6 +340,7 @@ class ChildCall(_RunOnce):
         token = current_scope.set(self.scope)
         execution.host.ctx.add_cost(new)
         current_scope.reset(token)
-        if result.cost.tokens:
+        if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
+        self.details = self.details and replace(self.details, has_actions=bool(result.effects))
         return result

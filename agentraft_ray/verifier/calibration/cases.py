@@ -18,6 +18,7 @@ from typing import Any
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task
 from agentraft_ray.private_files import open_private
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.content import strict_json
 
@@ -35,7 +36,7 @@ __all__ = [
 ]
 
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin", "doubt")
-_KEYS = {"output", "label", "attempt", "inputs", "history", *_TEXTS}
+_KEYS = {"output", "label", "attempt", "inputs", "history", "calls", *_TEXTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,7 @@ class LabelledCase:
         step_goal: str | None = None,
         inputs: Mapping[str, Any] | None = None,
         history: list[tuple[str, Any]] | None = None,
+        calls: Sequence[TracedCall] = (),
         criticality: Criticality | str = Criticality.MEDIUM,
         group: str = "",
         run: str = "",
@@ -83,9 +85,9 @@ class LabelledCase:
         origin: str = "",
         doubt: str = "",
     ) -> LabelledCase:
-        """A case of its parts. `goal` is that of the task, `history` the outputs of earlier steps as (step, output)."""
+        """Create a case. `goal` is the task's goal, `history` lists earlier outputs as (step, output), and `calls` is the trace."""
         judged = Step(step, _never_run, step_goal, Criticality(criticality))
-        request = VerifyInput(Task(goal, dict(inputs or {}), run), judged, output, list(history or []), attempt)
+        request = VerifyInput(Task(goal, dict(inputs or {}), run), judged, output, list(history or []), attempt, calls=tuple(calls))
         return cls(request, label_named(label), group, pipeline, origin, doubt)
 
     @classmethod
@@ -102,7 +104,8 @@ class LabelledCase:
         if wrong:
             raise TypeError(f"{wrong[0]} must be {'an object' if wrong == ['inputs'] else f'of type {kinds[wrong[0]].__name__}'}")
         history = [_pair(item) for item in value.get("history") or ()]
-        return cls.of(_readable(value["output"]), value["label"], history=history, **rest)
+        calls = [TracedCall.from_dict(item) for item in value.get("calls") or ()]
+        return cls.of(_readable(value["output"]), value["label"], history=history, calls=calls, **rest)
 
     def to_dict(self) -> dict[str, Any]:
         """The form that `from_dict` reads, with the output and label first; without empty fields."""
@@ -120,6 +123,7 @@ class LabelledCase:
             "step_goal": request.step.goal,
             "inputs": request.task.inputs,
             "history": [list(pair) for pair in request.history],
+            "calls": [call.to_dict() for call in request.calls],
             "criticality": request.step.criticality.value,
             "group": self.group,
         }
