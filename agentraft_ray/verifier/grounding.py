@@ -49,9 +49,12 @@ Given = Callable[[VerifyInput], Any] | Iterable[Any]
 
 
 def given_to(request: VerifyInput) -> list[Any]:
-    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and the sources in the step's trace."""
+    """Return the default sources: the goals, the task's inputs, the earlier committed outputs, and the sources in the step's trace.
+
+    For the result of a single call, its arguments are sources too.
+    """
     labelled = (*request.history, *sources_in(request.calls))
-    return [request.task.goal, request.step.goal, request.task.inputs, *(value for _, value in labelled)]
+    return [request.task.goal, request.step.goal, request.task.inputs, *request.arguments.values(), *(value for _, value in labelled)]
 
 
 class _Finding(NamedTuple):

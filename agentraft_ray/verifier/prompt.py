@@ -104,7 +104,7 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Pr
     reserved = min(len(trace_text(request.calls, context_chars).text), context_chars // 2)
     step_goal = visible(request.step.goal or f"(none given; the step is named {request.step.name})")
     task_goal, room, cut = _fit(request.task.goal, context_chars - reserved)
-    inputs, room, more = _fit(render(request.task.inputs), room)
+    inputs, room, more = _fit(render(_inputs_of(request)), room)
     cut += more
     earlier: list[tuple[str, str]] = []
     for step, output in reversed(request.history):
@@ -117,6 +117,11 @@ def question(request: VerifyInput, context_chars: int = CONTEXT_CHARS_MAX) -> Pr
     trace = trace_text(request.calls, reserved + room)
     left_out = [f"{cut} characters"] * bool(cut) + [f"{unseen} earlier outputs"] * bool(unseen) + [trace.left_out] * bool(trace.left_out)
     return PromptContext(step_goal, task_goal, inputs, tuple(reversed(earlier)), " and ".join(left_out), trace.text)
+
+
+def _inputs_of(request: VerifyInput) -> Any:
+    """Return the task's inputs, preceded by the call's arguments if the output is the result of a single call."""
+    return {"arguments of the call": dict(request.arguments), "inputs": request.task.inputs} if request.arguments else request.task.inputs
 
 
 def user_prompt(asked: PromptContext, window: str, number: int = 1, count: int = 1, form: str = "one JSON object") -> str:
@@ -172,7 +177,7 @@ _TOKEN = re.compile(r"[A-Za-z]{1,4}|\d{1,2}|[^\sA-Za-z\d]")
 def request_text(request: VerifyInput, room: int = _CONTEXT_CHARS_MAX) -> str:
     """Return the goals, the earlier outputs, the inputs and the sources in the trace as lines. The latest ones get room first."""
     goals = dict.fromkeys([request.task.goal, request.step.goal or ""])
-    inputs = _inputs_text(request.task.inputs)
+    inputs = _inputs_text(_inputs_of(request))
     room -= sum(map(len, goals)) + len(inputs)
     traced: list[str] = []
     for label, value in reversed(list(sources_in(request.calls))):

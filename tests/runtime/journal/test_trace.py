@@ -39,8 +39,9 @@ from agentraft_ray.runtime.journal.recording import ArgumentEncoder, decode_view
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.training.cases import cases_of_run
-from agentraft_ray.verifier import CachedVerifier, RulesVerifier
+from agentraft_ray.verifier import CachedVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration.cases import read_cases, write_cases
+from agentraft_ray.verifier.prompt import question, request_text
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
 
 REJECTION = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")
@@ -367,6 +368,13 @@ async def test_verifier_of_a_call_sees_its_arguments_and_earlier_work() -> None:
         [("price", 934)],
         [("echo", "found")],
     )
+
+
+async def test_arguments_of_a_verified_call_reach_grounding_and_prompts() -> None:
+    request = VerifyInput(TASK, Step("draft", str), "The desk costs 934 EUR.", arguments={"price": 934})
+    assert (await GroundingVerifier().verify(request)).passed
+    assert "934" in question(request).inputs
+    assert "934" in request_text(request)
 
 
 async def test_cached_verdict_depends_on_the_trace() -> None:
