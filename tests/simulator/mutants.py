@@ -393,10 +393,10 @@ def forgets_the_time(verifier_failed: Any) -> Any:
 
 
 def judges_its_own_repeat(judge: Any) -> Any:
-    def judge_again(run: Run, attempt: Attempt, given: VerificationResult | None = None) -> None:
+    def judge_again(run: Run, attempt: Attempt) -> None:
         history = run.state.history(attempt.step)
         known, history.rejected = history.rejected, {}
-        judge(run, attempt, given)
+        judge(run, attempt)
         history.rejected = known
 
     return judge_again
