@@ -34,6 +34,7 @@ from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
 from agentraft_ray.runtime.journal.effects import EffectSpec
 from agentraft_ray.runtime.journal.failures import explicit_causes
 from agentraft_ray.runtime.journal.questions import checked_question
+from agentraft_ray.runtime.journal.recording import TraceSpec
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
 
@@ -221,14 +222,16 @@ class Turn:
         run._feedback_number, text = await journal.invoke(self._scope.child(b"hint"), CallSpec(name="hint", fn=compose))
         return str(text)
 
-    async def model(self, name: str, request: Callable[[], Awaitable[T]], view: ModelView, *, waits_for_outage: bool = True) -> T:
+    async def model(
+        self, name: str, request: Callable[[], Awaitable[T]], view: ModelView | None = None, *, waits_for_outage: bool = True
+    ) -> T:
         """Return the model's response, from the journal or from `request`.
 
         `request` returns plain data, charges its cost, and raises for a response that was cut off. It runs again after an outage, unless
         `waits_for_outage` is false because the agent has a fallback. Other exceptions are recorded and then propagate with their own type.
-        `view` describes the call for the trace.
+        `view` describes the call for the trace. Without it, the trace has no messages and shows the response as `request` returned it.
         """
-        trace = self._run.transcript.model_trace(label(name), view)
+        trace = TraceSpec("model", label(name)) if view is None else self._run.transcript.model_trace(label(name), view)
         spec = CallSpec(name=trace.name, fn=_as_async(request), waits_for_outage=waits_for_outage, trace=trace)
         try:
             response: T = await self._invoke(self._scope.child(b"model"), spec)

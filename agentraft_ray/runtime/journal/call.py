@@ -23,7 +23,7 @@ from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport, Tra
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import AncestorOutputs, OutputType, PastType
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
-from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
@@ -69,6 +69,11 @@ class CallSpec:
     passthrough: tuple[type[BaseException], ...] = ()
     state: TrackedState | None = None
     trace: TraceSpec | None = None
+
+    @property
+    def public_name(self) -> str:
+        """The name for log lines. The `name` of a question or of a tool's effect contains its text or arguments."""
+        return self.name if self.trace is None or self.trace.kind in ("tool", "model") else self.trace.name
 
 
 class CallOutcome(NamedTuple):
@@ -176,8 +181,14 @@ class StepCall:
             current_scope.reset(token)
         self._describe(output, outcome)
         if outcome.error is None:
-            self.execution.note_success(spec.name, is_live=True)
+            self.execution.note_success(spec.public_name, is_live=True)
         return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
+
+    def charge(self, cost: Cost, scope: Scope | None) -> None:
+        """Charge usage to the step, and attribute it to `scope` or to no call."""
+        token = current_scope.set(scope)
+        self.execution.host.ctx.add_cost(cost)
+        current_scope.reset(token)
 
     def encode(self, output: Any) -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
@@ -210,7 +221,7 @@ class StepCall:
         assert outcome.cause is not None
         assert outcome.outage is not None
         in_place = backoff if self.scope.is_sequential and not outcome.state else None
-        await self.bridge.on_host(self.execution.wait_out(self.scope, self.spec.name, outcome.cause, outcome.outage, in_place))
+        await self.bridge.on_host(self.execution.wait_out(self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place))
 
     async def deliver(self, event: InnerCall) -> None:
         """Record the outcome of this call, and return when step code may see it."""
@@ -280,7 +291,7 @@ class StepCall:
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
         if outcome.error is None:
-            self.execution.note_success(self.spec.name, is_live=False)
+            self.execution.note_success(self.spec.public_name, is_live=False)
             return decode_output(outcome.data, PastType(self.spec.output_type))
         kind = CallRejected if outcome.error.kind == CallRejected.__name__ else CallFailed
         failure = kind(outcome.error.message, **outcome.error.fields)
@@ -317,9 +328,7 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
         verdict = await ask(verifier, request)
-        token = current_scope.set(None)  # the verifier's tokens did not generate the result
-        ctx.add_cost(verdict.cost)
-        current_scope.reset(token)
+        call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
         if verdict.kind is not VerdictKind.FAULT:
             break
     if not verdict.passed:

@@ -22,7 +22,7 @@ from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray.runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray.runtime.journal.execution import Backoff, Execution, Pause
-from agentraft_ray.runtime.journal.scopes import Scope, agent_step, current_scope
+from agentraft_ray.runtime.journal.scopes import Scope, agent_step
 from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost, FaultKind
@@ -337,9 +337,7 @@ class ChildCall(_RunOnce):
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
             await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
         new, self._used = result.cost.less(reply.used), result.cost
-        token = current_scope.set(self.scope)
-        execution.host.ctx.add_cost(new)
-        current_scope.reset(token)
+        self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
         self.details = self.details and replace(self.details, has_actions=bool(result.effects))

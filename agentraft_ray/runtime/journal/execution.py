@@ -285,7 +285,7 @@ class Execution:
             "same arguments each time. Use ctx.now() and ctx.random(), and move other I/O into ctx.call().",
             ctx.run_id,
             ctx.step_name,
-            record.name,
+            record.name if record.details is None or record.details.kind in ("tool", "model") else record.details.name,
             extra={"run_id": ctx.run_id},
         )
 

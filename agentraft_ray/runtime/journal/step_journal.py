@@ -87,7 +87,7 @@ class StepJournal:
             raise TypeError(f"on_outage must be 'wait' or 'raise', got {on_outage!r}")
         if kind not in ("tool", "model"):
             raise TypeError(f"kind must be 'tool' or 'model', got {kind!r}")
-        short_name = name or getattr(fn, "__name__", "")
+        short_name = name or str(getattr(fn, "__name__", ""))
         name = _checked_name(name or _name_of(fn))
         spec = CallSpec(
             name=name,
