@@ -1,4 +1,4 @@
-"""A coordinator: it owns runs by token, and advances them in batches. Its lease, and what others do to its runs, are watched here too."""
+"""The coordinator actor, which hosts a `RunManager` with a remote executor and serves the programs that use the cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import gc
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -17,20 +18,24 @@ import msgspec
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
-from agentraft_ray.actors.failover import Failover
-from agentraft_ray.actors.pending_runs import ATTACHED, OUTAGES, Admissions, PendingRuns
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines, load_at_workers
-from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
+from agentraft_ray.actors.remote_executor import RemoteExecutor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
+    COORDINATOR_FULL,
+    UNKNOWN_DEFINITION,
     EventNotification,
     Loaded,
     Reply,
     RunSubmission,
     StepRequest,
+    SubmissionAccepted,
+    SubmissionReplies,
+    SubscriptionStarted,
     VerdictRequest,
     decode,
     encode,
+    failure_of,
     outcome_of,
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
@@ -38,19 +43,19 @@ from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.server import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
+from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.protocol.messages import Announce, CallAcknowledged, StepCalled
-from agentraft_ray.protocol.records import needs_people
-from agentraft_ray.runtime.append_queue import AppendQueue
+from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray.runtime.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.scheduler import Scheduler
-from agentraft_ray.runtime.store_watcher import in_turn
 
-__all__ = ["CoordinatorActor", "CoordinatorSettings", "Notifications"]
+__all__ = ["CoordinatorActor", "CoordinatorSettings"]
 
 
 class LeaseWatch:
@@ -94,38 +99,6 @@ class LeaseWatch:
         self._lapses_seen = lapses
         if lost:
             _log.warning("coordinator %d had lost its lease; %d of its runs continue elsewhere", self._index, lost)
-
-
-class Inboxes:
-    """Delivers the messages in the inboxes of runs to a coordinator; polls some inboxes every `poll_s`, in turn.
-
-    Any coordinator may claim a waiting run, and end it. This one appends nothing meanwhile, so it would not notice.
-    """
-
-    def __init__(self, pending_runs: PendingRuns, poll_s: float) -> None:
-        self._pending_runs = pending_runs
-        self._scheduler = pending_runs.scheduler
-        self._store = pending_runs.store
-        self._poll_s = poll_s
-
-    async def look(self, run_ids: Iterable[str]) -> None:
-        """These runs may have changed, or have messages in their inboxes."""
-        with contextlib.suppress(StoreError):  # it is found when the store is back
-            runs = self._scheduler.runs
-            here = [run_id for run_id in run_ids if run_id in runs]
-            for run_id, commands in (await self._store.inboxes(here)).items():
-                self._scheduler.take(run_id, commands)
-            waiting = [runs[run_id] for run_id in here if run_id in runs and runs[run_id].state.parked is not None]
-            if waiting:
-                await self._pending_runs.drop_taken_over(waiting)
-
-    async def watch(self) -> None:
-        """Loop: find changes that were not announced."""
-        turn = 0
-        while True:
-            await asyncio.sleep(self._poll_s)
-            runs, turn = in_turn(self._scheduler.runs, turn)
-            await self.look(runs)
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -187,35 +160,26 @@ class CoordinatorActor(ControlledActor):
         self.judges = self._pool("", spec.verifiers)
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
         self.executor = RemoteExecutor(self._pool_of, self.judges)
-        self.scheduler: Scheduler[LiveRun] = Scheduler(time.time, cipher, self.executor)
-        self.executor.on_answer = self.scheduler.feed
-        logs = RunLogs(self.store, cipher)
-        self.appends = AppendQueue(self.scheduler, logs, spec.limits.max_batch_runs, self._spawn)
-        self.pending_runs = PendingRuns(
-            self.scheduler, self.pipelines, logs, self.subscriptions, self.owner.id, spec.max_runs, self.timings
+        self.manager: RunManager[LoadedPipeline] = RunManager(
+            RunLogs(self.store, cipher),
+            self.owner,
+            lambda _: self.executor,
+            self.pipelines.find,
+            spec.limits,
+            persistent=True,
+            max_runs=spec.max_runs,
+            capacity_wait_s=self.timings.room_wait_s,
         )
-        self.admissions = Admissions(self.pending_runs, self.owner)
-        self.inboxes = Inboxes(self.pending_runs, spec.limits.inbox_poll_s)
-        self.failover = Failover(
-            self.store, self.pending_runs, spec.deployment, spec.cluster, spec.index, spec.coordinators, self._disown, self.lease.is_late,
+        self.scheduler = self.manager.scheduler
+        self.executor.on_answer = self.scheduler.feed
+        self.shards = ShardWatch(
+            self.manager, spec.deployment, spec.cluster, spec.index, spec.coordinators, self._disown, self.lease.is_late,
             spec.limits.lease_ttl_s, self.timings.others_poll_s,
         )  # fmt: skip
         self._breakers: dict[BreakerPolicy, ClusterBreakers] = {}
-        self._connect_scheduler()
+        self.pipelines.on_loaded = self._host
         if self._work_loop is not None:  # a restarted actor resumes its runs before its first call
             self._spawn(self._ready())
-
-    def _connect_scheduler(self) -> None:
-        scheduler = self.scheduler
-        notifications = Notifications(self.pending_runs, self.subscriptions)
-        scheduler.on_append = self.appends.want
-        scheduler.on_event = notifications.on_event
-        scheduler.on_finished = notifications.finished
-        scheduler.on_ending = self.appends.end
-        scheduler.on_waiting = notifications.waiting
-        scheduler.on_refused = self.pending_runs.refused
-        scheduler.on_broken = self.pending_runs.broken
-        self.pipelines.on_loaded = self._host
 
     # --- for clients -----------------------------------------------------------------------------------------------------------
 
@@ -236,7 +200,24 @@ class CoordinatorActor(ControlledActor):
     async def submit(self, client: str, batch: bytes) -> bytes:
         """Admit tasks; list[RunSubmission] -> `SubmissionReplies`. Accepted submissions are stored."""
         await self._ready()
-        return encode(await self.admissions.submit(client, decode(batch, list[RunSubmission])))
+        session, follower = self.subscriptions.welcome(client), _RemoteFollower(self.subscriptions, client)
+        requests: list[RunSubmission] = decode(batch, list[RunSubmission])
+        submissions = [self._submission(request, follower) for request in requests]
+        answers = iter(await self.manager.submit([one for one in submissions if one is not None]))
+        replies = [
+            _reply(request.run_id, None if one is None else next(answers)) for request, one in zip(requests, submissions, strict=True)
+        ]
+        return encode(SubmissionReplies(session, replies))
+
+    def _submission(self, request: RunSubmission, follower: _RemoteFollower) -> RunRequest[LoadedPipeline] | None:
+        """Return the submission for a request, or None if its definition must be registered first."""
+        hosted = self.pipelines.use(request.definition)
+        is_needed = request.task is not None or (request.definition and request.run_id not in self.manager.runs)
+        if hosted is None and is_needed and not self.scheduler.is_draining:
+            return None
+        return RunRequest(
+            request.run_id, hosted, request.task, follower, request.listening, request.budget, request.trace, passive=request.passive
+        )
 
     async def collect(self, client: str, session: str, seen: int, waits: bool = True) -> bytes:
         """The notifications for a client; `NotificationPage`. This waits until there are some.
@@ -284,40 +265,27 @@ class CoordinatorActor(ControlledActor):
         hosted = self.pipelines.use(definition)
         if hosted is None and definition:
             return False
-        for run_id in run_ids:
-            live = self.scheduler.runs.get(run_id)
-            if live is None:
-                self.pending_runs.recover([run_id], hosted=hosted)
-            elif live.state.parked is not None:
-                self.pending_runs.restart(run_id, hosted)
+        await self.manager.submit([RunRequest(run_id, hosted, restart=True) for run_id in run_ids])
         return True
 
     async def resume_all(self) -> int:
         """Recover every run of this coordinator's shard that has no owner; how many."""
         await self._ready()
-        return await self.failover.sweep(self.settings.index, anybodys=True)
-
-    async def look(self, run_ids: list[str]) -> None:
-        """Commands may wait in the inboxes of these runs."""
-        await self._ready()
-        await self.inboxes.look(run_ids)
+        return await self.shards.sweep(self.settings.index, anybodys=True)
 
     async def configure(self, groups: dict[str, list[str]], verifiers: list[str]) -> None:
         """These are the workers and verifiers from now on."""
         await self._ready()
         self._know_workers(groups)
-        await self.failover.note_groups(groups)
+        await self.shards.note_groups(groups)
         self.judges.replace_peers([self._make_peer(name) for name in verifiers])
 
     async def shut_down(self) -> int:
         """Release all runs and the lease; how many runs could not be released."""
         self._draining = True
+        left = 0
         if self._is_open:
-            self.scheduler.drain()
-            deadline = time.monotonic() + 2 * self.settings.limits.drain_s
-            while self.pending_runs.held > len(self.pending_runs.foreign) and time.monotonic() < deadline:  # noqa: ASYNC110 - many ways to leave
-                await asyncio.sleep(self.timings.tick_s / 5)
-            self.pending_runs.close()
+            left = await self.manager.close()
             self.subscriptions.release()
             for breakers in self._breakers.values():
                 await breakers.close()
@@ -327,7 +295,7 @@ class CoordinatorActor(ControlledActor):
                     task.cancel()
             for pool in (self.judges, *self.pools.values()):
                 pool.close()
-        return len(self.scheduler.runs)
+        return left
 
     def _know_workers(self, groups: dict[str, list[str]]) -> None:
         for group, workers in groups.items():
@@ -347,7 +315,7 @@ class CoordinatorActor(ControlledActor):
             if is_restart:  # before any run resumes: steps queued at a worker must not start after others have committed them
                 await self._disown(self.settings.index)
             self._is_open = True
-            for work in (self._tick(), self.inboxes.watch(), self.pending_runs.watch_foreign(), self.failover.watch_others()):
+            for work in (self._tick(), self.shards.watch_others()):
                 self._spawn(work)
             if is_restart:
                 self._spawn(self._recover_own())
@@ -357,8 +325,8 @@ class CoordinatorActor(ControlledActor):
         while True:
             try:
                 await self.store.open()
-                is_restart = await self.failover.begin(self.owner.id)
-                self._know_workers(await self.failover.noted_groups())
+                is_restart = await self.shards.begin(self.owner.id)
+                self._know_workers(await self.shards.noted_groups())
                 await self.owner.enter()
             except OUTAGES as error:
                 _log.warning("coordinator %d cannot start yet: %s", self.settings.index, error)
@@ -370,7 +338,7 @@ class CoordinatorActor(ControlledActor):
         """Resume the runs of this coordinator's last incarnation."""
         while True:
             try:
-                found = await self.failover.sweep(self.settings.index)
+                found = await self.shards.sweep(self.settings.index)
                 _log.warning("coordinator %d is back; it resumes %d runs", self.settings.index, found)
                 return
             except StoreError as error:
@@ -434,7 +402,7 @@ class CoordinatorActor(ControlledActor):
                 self._leave(1)
                 return
             if self.lease.has_lapsed:
-                await self.lease.check_ownership(self.pending_runs.drop_taken_over)
+                await self.lease.check_ownership(self.manager.drop_taken_over)
             is_late = self.lease.is_late()
             if is_late != was_late:
                 was_late = is_late
@@ -463,10 +431,10 @@ class CoordinatorActor(ControlledActor):
         figures: Figures = {
             "runs": len(self.scheduler.runs),
             "waiting": sum(live.state.parked is not None for live in list(self.scheduler.runs.values())),
-            "arriving": len(self.pending_runs.pending),
-            "stuck": len(self.pending_runs.stuck),
+            "arriving": len(self.manager.pending),
+            "stuck": len(self.manager.stuck),
             "commits": self.scheduler.commits,
-            "refused": self.appends.refused,
+            "refused": self.manager.appends.refused,
             "worker_messages": sum(pool.messages for pool in pools),
             "open_requests": sum(pool.open for pool in pools),
             "waiting_appends": len(self.scheduler.appends),
@@ -488,52 +456,39 @@ def _report(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
         _log.error("a task of the coordinator failed", exc_info=task.exception())
 
 
-class Notifications:
-    """Notifies the clients of a run. Tells `PendingRuns` when a run leaves, so that another one can start."""
+def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccepted:
+    if answer is None:
+        return SubmissionAccepted(run_id, False, UNKNOWN_DEFINITION, "register the definition first")
+    if isinstance(answer, bool):
+        return SubmissionAccepted(run_id, answer)
+    if isinstance(answer, AtCapacity):
+        return SubmissionAccepted(run_id, False, COORDINATOR_FULL)
+    failure = failure_of(run_id, answer)
+    return SubmissionAccepted(run_id, False, failure.error, failure.message, failure.fields)
 
-    def __init__(self, pending_runs: PendingRuns, subscriptions: Subscriptions) -> None:
-        self._pending_runs = pending_runs
-        self._subscriptions = subscriptions
 
-    def on_event(self, live: LiveRun, announce: Announce) -> None:
-        """An event of a run, for those who listen."""
-        if announce.type == ATTACHED:
-            self._pending_runs.attached(live, announce.detail)
-            return
-        notification = EventNotification(live.run_id, announce)
-        for client in live.listeners:
-            self._subscriptions.put(client, notification)
+@dataclass(frozen=True, slots=True)
+class _RemoteFollower:
+    """The `Follower` that queues notifications for a client program."""
 
-    def finished(self, live: LiveRun) -> None:
-        """A run has ended, and its log records it."""
-        self._pending_runs.left(live)
-        if not live.clients:
-            return
-        last = live.state.plan.size - 1
-        near = live.outputs.at_hand((last,)) if live.state.committed == live.state.plan.size else {}
-        if near or live.state.finished is None or live.state.finished.outcome != "succeeded":
-            self._tell(live, near.get(last))
-        else:  # the output has left memory: it is read like that of any run that has finished
-            self._pending_runs.recover([live.run_id], dict.fromkeys(live.clients, False))
+    subscriptions: Subscriptions
+    client: str
+    is_cancelled = False
 
-    def waiting(self, live: LiveRun) -> None:
-        """A run waits for something that may take long, or was released."""
-        self._tell(live, None)
-        if live.is_gone:
-            self._pending_runs.left(live)
-        elif needs_people(live.state.parked or (), live.machine.wake_at):
-            self._pending_runs.rests(live)
-        elif live.machine.wake_at is None:
-            delay = live.hosted.compiled.limits.verifier_park_retry_s
-            asyncio.get_running_loop().call_later(delay, self._ask_again, live)
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        self.subscriptions.put(self.client, SubscriptionStarted(run_id, index))
 
-    def _tell(self, live: LiveRun, output: bytes | None) -> None:
-        if live.clients:
-            outcome = outcome_of(live.state, output, live.machine.wake_at if live.state.finished is None else None)
-            for client in live.clients:
-                self._subscriptions.put(client, outcome)
+    def event(self, run_id: str, announce: Announce) -> None:
+        self.subscriptions.put(self.client, EventNotification(run_id, announce))
 
-    def _ask_again(self, live: LiveRun) -> None:
-        """A run waits for a verifier: recover it to ask again."""
-        if not live.is_gone and live.state.parked is not None:
-            self._pending_runs.restart(live.run_id)
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        self.subscriptions.put(self.client, outcome_of(run.state, None, run.machine.wake_at))
+        return True
+
+    def finished(self, report: RunReport) -> None:
+        self.subscriptions.put(self.client, outcome_of(report.state, report.output))
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        if not isinstance(error, AgentRaftError):
+            error = AgentRaftError(f"run {run_id}: {type(error).__name__}: {error}", run_id=run_id)
+        self.subscriptions.put(self.client, failure_of(run_id, error))

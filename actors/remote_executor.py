@@ -7,14 +7,10 @@ from typing import Protocol
 
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import Answered, Reply, StepRequest, VerdictRequest
-from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.protocol.messages import AnyEvent, RunStep, StepReturned, VerdictReturned, Verify, WorkerLost
 from agentraft_ray.protocol.records import TaskRecord
-from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.scheduler import ActiveRun
+from agentraft_ray.runtime.managed_run import ManagedRun
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
-from agentraft_ray.telemetry.tracing import RunTrace
 
 __all__ = ["LiveRun", "RemoteExecutor", "Requests"]
 
@@ -24,6 +20,8 @@ _TRAVELS_BYTES_MAX = 64 * 1024  # longer ones are read from the store on demand
 _TASK_BYTES_MAX = 16 * 1024
 _QUICK_S = 0.0002  # steps that take less are sent to one worker together; see decision 0033
 _UNKNOWN = Cost(0, None, 0.0)
+
+LiveRun = ManagedRun[LoadedPipeline]
 
 
 class Requests(Protocol):
@@ -136,28 +134,5 @@ def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int
     for parent in run.hosted.plan.parents(step):
         data = run.outputs.kept(parent)
         parents.append((parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None))
-    return run.short_task, tuple(parents)
-
-
-# --- the pipelines that a coordinator hosts ---------------------------------------------------------------------------------------
-
-
-class LiveRun(ActiveRun):
-    """A run with its clients: they are notified when it ends or waits (True: of its events too). `listeners` now get events."""
-
-    __slots__ = ("clients", "listeners", "short_task")
-    hosted: LoadedPipeline
-
-    def __init__(
-        self,
-        hosted: LoadedPipeline,
-        state: RunState,
-        clients: dict[str, bool],
-        store: RunStore,
-        cipher: Cipher,
-        trace: RunTrace | None = None,
-    ) -> None:
-        self.clients = clients
-        self.short_task = state.task if len(state.task.inputs) <= _TASK_BYTES_MAX else None  # travels with its requests
-        self.listeners = [client for client, listens in clients.items() if listens]
-        super().__init__(hosted, state, store, cipher, trace, listening=bool(self.listeners))
+    task = run.state.task
+    return task if len(task.inputs) <= _TASK_BYTES_MAX else None, tuple(parents)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+    from agentraft_ray.client.coordinator import Coordinator, RunHandle
     from agentraft_ray.config import AgentRaftConfig
     from agentraft_ray.errors import (
         CORRECTION_HINTS,
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
     from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, Vote, step
     from agentraft_ray.result import RunResult, StepRun
-    from agentraft_ray.runtime.coordinator import Coordinator, RunHandle
     from agentraft_ray.taxonomy import Cost, VerificationResult
     from agentraft_ray.verifier import LLMVerifier, MockVerifier, RulesVerifier, TieredVerifier, Verifier, VerifyInput
 else:
@@ -51,7 +51,7 @@ else:
             "limits": "Budget FreshCalibration Limits Price RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
-            "runtime.coordinator": "Coordinator RunHandle",
+            "client.coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
             "verifier": "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput",
             "checkpoint.redis": "RedisCheckpointStore",

@@ -15,6 +15,9 @@ from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client.client import Client
+from agentraft_ray.client.coordinator import Coordinator
+from agentraft_ray.client.local import LocalConnection
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
@@ -23,15 +26,13 @@ from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.providers.connections import guard_process
 from agentraft_ray.runtime.child_runs import ChildRuns
 from agentraft_ray.runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.definitions import DefinitionRecorder
-from agentraft_ray.runtime.environment import Environment
+from agentraft_ray.runtime.executor import LocalPipeline
 from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.runtime.lease import Owner
 from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.observers import EventHook, Mirror
 from agentraft_ray.runtime.provider_guard import ProcessGuard
-from agentraft_ray.runtime.run_log import RunLogs
+from agentraft_ray.runtime.step_runner import StepRunner
 from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
@@ -39,7 +40,7 @@ from agentraft_ray.verifier.prices import checked_prices
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
 
-__all__ = ["ClusterPort", "coordinator_of", "default_verifier", "wrap"]
+__all__ = ["ClusterPort", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
 
 _log = logging.getLogger("agentraft_ray")
 _warned: set[str] = set()
@@ -190,6 +191,20 @@ def coordinator_of(
 
     Raises InvalidConfig for one with steps that need processes of their own.
     """
+    client = Client(store, cipher, compiled.limits)
+    make_pipeline = pipeline_factory(compiled, store, cipher, on_event)
+    connection = LocalConnection(compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder)
+    return Coordinator(compiled, client, connection, on_event)
+
+
+def pipeline_factory(
+    compiled: CompiledPipeline, store: RunStore, cipher: Cipher, on_event: EventHook | None
+) -> Callable[[], LocalPipeline]:
+    """Return a function that prepares a pipeline for execution on the running event loop. All its results share their breakers.
+
+    Raises:
+        InvalidConfig: A step needs a process of its own.
+    """
     _check_placement(compiled.pipeline)
     if isinstance(store, LoggedCheckpointStore):
         store.own_cipher = cipher
@@ -199,13 +214,12 @@ def coordinator_of(
         """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
         return coordinator_of(compile_pipeline(pipeline, compiled.verifier, compiled.child_settings), store, cipher, on_event)
 
-    def environment() -> Environment:
+    def make_pipeline() -> LocalPipeline:
         guard_process(ProcessGuard())
-        logs, threads = RunLogs(store, cipher), StepThreads(compiled.limits.max_step_threads)
-        owner = Owner(store, compiled.limits.lease_ttl_s)
-        return Environment(compiled, store, cipher, logs, breakers, threads, owner, mirror, ChildRuns(child))
+        runner = StepRunner(StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes)
+        return LocalPipeline(compiled, breakers, runner, ChildRuns(child))
 
-    return Coordinator(environment, on_event, owns_store=owns_store, recorder=recorder)
+    return make_pipeline
 
 
 def _chosen(verifier: Verifier | None) -> Verifier:
@@ -272,7 +286,7 @@ def _check_placement(pipeline: Pipeline) -> None:
     if placed and "placement" not in _warned:
         _warned.add("placement")
         names = ", ".join(placed[:5])
-        warnings.warn(f"num_cpus, num_gpus and resources ({names}) place steps on a cluster; in one process they say nothing", stacklevel=4)
+        warnings.warn(f"num_cpus, num_gpus and resources ({names}) place steps on a cluster; in one process they say nothing", stacklevel=5)
 
 
 def _with_retention(limits: Limits) -> Limits:

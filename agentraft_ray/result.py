@@ -27,6 +27,7 @@ __all__ = [
     "error_result",
     "last_error",
     "result_of",
+    "result_with",
     "standing_of",
     "steps_of",
 ]
@@ -276,14 +277,20 @@ class Commits:
 
 async def result_of(state: RunState, outputs: ReadableOutputs, commits: Commits, started: float) -> RunResult:
     """The result of a run by its current log; `started` = `time.perf_counter()` at its start."""
-    result = standing_of(state)
-    result.elapsed_ms = (time.perf_counter() - started) * 1000.0
-    last = state.plan.size - 1
-    if result.success:
-        result.output = outputs.decode(last, (await outputs.fetch((last,)))[last])
-    result.steps = steps_of(state, outputs, commits)
+    last, has_output = state.plan.size - 1, state.finished is not None and state.finished.outcome == "succeeded"
+    result = result_with(state, outputs, commits, started, (await outputs.fetch((last,)))[last] if has_output else None)
     if state.may_have_actions:
         add_actions(result, await outputs.actions())
+    return result
+
+
+def result_with(state: RunState, outputs: ReadableOutputs, commits: Commits, started: float, output: bytes | None) -> RunResult:
+    """Return `result_of` without the effects, which need the store. `output` is the encoded output of a run that has succeeded."""
+    result = standing_of(state)
+    result.elapsed_ms = (time.perf_counter() - started) * 1000.0
+    if output is not None:
+        result.output = outputs.decode(state.plan.size - 1, output)
+    result.steps = steps_of(state, outputs, commits)
     return result
 
 

@@ -10,17 +10,14 @@ from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.cluster import Cluster
-    from agentraft_ray.cluster.coordinator import ClusterCoordinator, ClusterRun
     from agentraft_ray.cluster.progress import Progress
     from agentraft_ray.cluster.results import Results
     from agentraft_ray.cluster.settings import ClusterSettings
 
-__all__ = ["Cluster", "ClusterCoordinator", "ClusterRun", "ClusterSettings", "Progress", "Results"]
+__all__ = ["Cluster", "ClusterSettings", "Progress", "Results"]
 
 _FILES = {
     "Cluster": "cluster",
-    "ClusterCoordinator": "coordinator",
-    "ClusterRun": "coordinator",
     "ClusterSettings": "settings",
     "Progress": "progress",
     "Results": "results",

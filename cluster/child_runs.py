@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import threading
 
+from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.cluster.cluster import Cluster
-from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 
@@ -15,7 +15,7 @@ _clusters: dict[str, Cluster] = {}  # by the names of their deployments
 _joining = threading.Lock()
 
 
-def wrap_on(deployment: str, pipeline: Pipeline, parent: CompiledPipeline) -> ClusterCoordinator:
+def wrap_on(deployment: str, pipeline: Pipeline, parent: CompiledPipeline) -> Coordinator:
     """A coordinator for a pipeline that a step of `parent` runs, judged as that is. Blocks."""
     with _joining:
         cluster = _clusters.get(deployment)

@@ -47,17 +47,15 @@ from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCiph
 from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.cluster import ray_session
 from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
-from agentraft_ray.events import event_of
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.protocol.messages import Announce
-from agentraft_ray.protocol.records import OwnerClaimed, RunFinished, decode_record
+from agentraft_ray.protocol.records import decode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, error_result, steps_of
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray.runtime.event_loop import EventLoopThread
-from agentraft_ray.runtime.observers import EventSink, announcements_of, resumed
+from agentraft_ray.runtime.observers import EventHook, EventSequencer
 from agentraft_ray.runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.runtime.run_log import RunLogs, task_record
 from agentraft_ray.runtime.traces import CallReader
@@ -348,8 +346,6 @@ def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
 
 
 _READ_RECORDS_MAX = 5_000
-_NOTHING = (-1, -1)  # the place before every event
-_FIRST_CLAIM = 2  # records in a log whose last one is its first claim
 
 
 class Subscriber:
@@ -361,35 +357,24 @@ class Subscriber:
         store: RunStore,
         cipher: Cipher,
         submission: RunSubmission,
-        sink: EventSink | None,
+        hook: EventHook | None,
         *,
         until_waiting: bool,
     ) -> None:
         self._compiled = compiled
-        self._plan = compiled.plan  # a run that is over may have had another one
         self._store = store
         self._cipher = cipher
-        self._sink = sink
         self.run_id = submission.run_id
         self._started = time.perf_counter()
-        self._began_at = time.time()
-        self._is_attached = False
-        self._last = _NOTHING  # (position, n) of the last event that derives from the log
         loop = asyncio.get_running_loop()
         self._parked: asyncio.Future[Outcome] = loop.create_future()
         self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
         if until_waiting:
             self.subscription.on_waiting = self._waits
-        if sink is not None:
-            self._notifications: asyncio.Queue[SubscriptionStarted | EventNotification | None] = asyncio.Queue()  # None: that was all
-            self.subscription.on_event = self._notifications.put_nowait
-            self.subscription.on_attached = self._notifications.put_nowait
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether it will never get the end of the run; another one may."""
-        ended = self.subscription.ended
-        return ended.done() and ended.exception() is not None
+        self._events = None if hook is None else EventSequencer(RunLogs(store, cipher), self.run_id, compiled.plan, hook)
+        if (events := self._events) is not None:
+            self.subscription.on_event = lambda notification: events.event(notification.announce)
+            self.subscription.on_attached = lambda notification: events.attached(notification.index)
 
     async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
         """Submit; returns when the run is stored. Raises what refused it."""
@@ -402,18 +387,16 @@ class Subscriber:
 
     async def result(self, client: CoordinatorClient) -> RunResult:
         """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict, StoreUnavailable ..."""
-        teller = asyncio.get_running_loop().create_task(self._tell()) if self._sink is not None else None
         try:
             await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
             outcome = self._outcome()
-            if teller is not None and self._sink is not None:
-                self._notifications.put_nowait(None)
-                await teller
-                await self._sink.flush()
+            client.forget(self.subscription)
+            if self._events is not None:
+                await self._events.flush()
         finally:
             client.forget(self.subscription)
-            if teller is not None:
-                teller.cancel()
+            if self._events is not None:
+                self._events.cancel()
         return await self.full_result(outcome)
 
     async def full_result(self, outcome: Outcome) -> RunResult:
@@ -459,51 +442,6 @@ class Subscriber:
         )
         return steps_of(state, outputs, commits)
 
-    # --- events ----------------------------------------------------------------------------------------------------------------
-
-    async def _tell(self) -> None:
-        while (notification := await self._notifications.get()) is not None:
-            if isinstance(notification, SubscriptionStarted):
-                await self._catch_up(notification.index)
-                self._is_attached = True
-            elif self._is_attached:  # else it is for another one in this program, and we shall read it in the log
-                place = (notification.announce.position, notification.announce.n)
-                if place[0] < 0 or place > self._last:
-                    self._put(notification.announce)
-
-    def _put(self, announce: Announce) -> None:
-        assert self._sink is not None
-        if announce.position >= 0:
-            self._last = (announce.position, announce.n)
-        self._sink.put(event_of(self.run_id, self._plan, announce))
-
-    async def _catch_up(self, index: int) -> None:
-        """Send the events in the log before `index` that were not sent yet.
-
-        A new subscriber of an existing run gets the events of its current epoch, as in one process: from its last claim on.
-        """
-        missed: list[Announce] = []
-        begins, claim, resumed_from, started_at = self._last == _NOTHING, 0, "", 0.0
-        try:
-            async for state, record in RunLogs(self._store, self._cipher).replay(self.run_id):
-                if state.index > index:
-                    break
-                self._plan = state.plan
-                if type(record) is OwnerClaimed and state.index > _FIRST_CLAIM and state.admitted_at < self._began_at:
-                    claim, resumed_from, started_at = state.index - 1, resumed(state), state.admitted_at
-                elif type(record) is RunFinished:
-                    claim = 0  # subscribers of a finished run get all of its events
-                missed += announcements_of(state, record)
-        except AgentRaftError as error:
-            about = {"run_id": self.run_id}
-            _log.warning("run %s: its earlier events could not be read from its log: %s", self.run_id, error, extra=about)
-        if begins and claim:
-            self._put(Announce("run_start", -1, 0, detail=resumed_from, at=started_at))
-        first = (claim, -1) if begins else self._last
-        for announce in missed:
-            if (announce.position, announce.n) > first:
-                self._put(announce)
-
 
 class ClusterClient:
     """A deployment as the coordinators, runs and results of this program use it. All but `background` belongs to its event loop."""
@@ -526,13 +464,13 @@ class ClusterClient:
         compiled: CompiledPipeline,
         run_id: str,
         task: Task | None,
-        sink: EventSink | None,
+        hook: EventHook | None,
         *,
         until_waiting: bool = False,
         budget: Budget | None = None,
     ) -> Subscriber:
         """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
-        subscriber = self.subscriber(compiled, run_id, task, sink, until_waiting=until_waiting, budget=budget)
+        subscriber = self.subscriber(compiled, run_id, task, hook, until_waiting=until_waiting, budget=budget)
         await subscriber.accepted(self._client_for(run_id))
         return subscriber
 
@@ -541,7 +479,7 @@ class ClusterClient:
         compiled: CompiledPipeline,
         run_id: str,
         task: Task | None,
-        sink: EventSink | None = None,
+        hook: EventHook | None = None,
         *,
         until_waiting: bool = False,
         budget: Budget | None = None,
@@ -550,8 +488,9 @@ class ClusterClient:
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)
-        submission = RunSubmission(run_id, compiled.identity, record, sink is not None, current_trace(), limits)
-        return Subscriber(compiled, self._store, self._cipher, submission, sink, until_waiting=until_waiting)
+        passive = task is None and not until_waiting
+        submission = RunSubmission(run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive)
+        return Subscriber(compiled, self._store, self._cipher, submission, hook, until_waiting=until_waiting)
 
     def follow(self, subscriber: Subscriber) -> None:
         """Submit without waiting for the answer."""
@@ -579,18 +518,14 @@ class ClusterClient:
         """The result of a run that is followed."""
         return await subscriber.result(self._client_for(subscriber.run_id))
 
-    async def resume_run(self, compiled: CompiledPipeline, run_id: str, sink: EventSink | None) -> RunResult:
+    async def resume_run(self, compiled: CompiledPipeline, run_id: str, hook: EventHook | None) -> RunResult:
         """A new epoch of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
             loaded = await client.register(compiled.identity, compiled.definition)
             if loaded.error:
                 raise error_of(loaded.error, loaded.message, {})
-        return await self.end(await self.begin(compiled, run_id, None, sink, until_waiting=True))
-
-    async def look(self, run_id: str) -> None:
-        """Ask the run's coordinator to read its inbox now."""
-        await self._client_for(run_id).call("look", [run_id])
+        return await self.end(await self.begin(compiled, run_id, None, hook, until_waiting=True))
 
     def failed(self, compiled: CompiledPipeline, run_id: str, error: AgentRaftError) -> RunResult:
         """The result of a run that the cluster could not accept: for now, if its store or a process is lost; else for good."""

@@ -15,9 +15,11 @@ from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.api import wrap
+from agentraft_ray.client.client import Client
+from agentraft_ray.client.coordinator import BlockingRunHandle, Coordinator
 from agentraft_ray.cluster import ray_session
 from agentraft_ray.cluster.client import ClusterClient
-from agentraft_ray.cluster.coordinator import ClusterCoordinator, ClusterRun
+from agentraft_ray.cluster.connection import ClusterConnection
 from agentraft_ray.cluster.deployment import Deployment, NameTaken, coordinator_settings
 from agentraft_ray.cluster.progress import Progress
 from agentraft_ray.cluster.results import Results
@@ -27,13 +29,9 @@ from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidCon
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.runtime.definitions import definition_in
-from agentraft_ray.runtime.environment import Environment
 from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.local_breakers import LocalBreakers
 from agentraft_ray.runtime.observers import EventHook
-from agentraft_ray.runtime.run_log import RunLogs, run_id_of
-from agentraft_ray.runtime.step_threads import StepThreads
+from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Cluster"]
@@ -60,7 +58,6 @@ class Cluster(ClusterClient):
         self._owns_ray = owns_ray
         self._closing = threading.RLock()
         self._definitions: dict[bytes, bytes] = {}  # fingerprint -> the definition that was wrapped last
-        self._twins: dict[bytes, ClusterCoordinator] = {}
 
     # --- start and end ---------------------------------------------------------------------------------------------------------
 
@@ -169,8 +166,6 @@ class Cluster(ClusterClient):
     async def _close(self) -> None:
         for client in self._coordinator_clients:
             await client.close()
-        for twin in self._twins.values():
-            await twin.close()
         if self._deployed is not None:
             await self._deployed.end()
         await self._store.close()
@@ -191,11 +186,11 @@ class Cluster(ClusterClient):
 
     def coordinator(
         self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, on_event: EventHook | None
-    ) -> ClusterCoordinator:
+    ) -> Coordinator:
         """What `wrap(pipeline, cluster=cluster)` gives."""
         return self.background.run(self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event))
 
-    async def _hosted(self, definition: bytes, on_event: EventHook | None) -> ClusterCoordinator:
+    async def _hosted(self, definition: bytes, on_event: EventHook | None) -> Coordinator:
         compiled = load_compiled(definition)
         self._definitions[compiled.plan.fingerprint] = definition
         if self._deployed is not None:
@@ -203,14 +198,11 @@ class Cluster(ClusterClient):
             await self._deployed.make_engines(compiled)
         else:
             await self._tell_what_waits(compiled)
+        return self._coordinator(compiled, on_event)
 
-        def environment() -> Environment:
-            """For what only reads logs or writes to inboxes; no step ever runs in it."""
-            store, cipher = self._new_store(), self._cipher
-            owner = Owner(store, compiled.limits.lease_ttl_s)
-            return Environment(compiled, store, cipher, RunLogs(store, cipher), LocalBreakers(compiled.policy, None), StepThreads(1), owner)
-
-        return ClusterCoordinator(self, compiled, environment, on_event)
+    def _coordinator(self, compiled: CompiledPipeline, on_event: EventHook | None = None) -> Coordinator:
+        client = Client(self._store, self._cipher, compiled.limits)
+        return Coordinator(compiled, client, ClusterConnection(self, compiled, client), on_event)
 
     async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
         """Log which steps wait for workers that the program that launched this deployment has yet to start."""
@@ -223,7 +215,7 @@ class Cluster(ClusterClient):
 
     def map(
         self,
-        pipeline: Pipeline | str | ClusterCoordinator,
+        pipeline: Pipeline | str | Coordinator,
         tasks: Iterable[Task] | AsyncIterable[Task],
         *,
         max_concurrency: int = 1_000,
@@ -242,18 +234,16 @@ class Cluster(ClusterClient):
         return Results(self, coordinator.compiled, tasks, max_concurrency, progress)
 
     def submit(
-        self, pipeline: Pipeline | str | ClusterCoordinator, task: Task, *, run_id: str | None = None, **settings: Any
-    ) -> ClusterRun:
+        self, pipeline: Pipeline | str | Coordinator, task: Task, *, run_id: str | None = None, **settings: Any
+    ) -> BlockingRunHandle:
         """Start a run; returns when it is stored. It continues when this program ends, unless the program launched the cluster."""
         coordinator = self._without_hook(pipeline, settings)
-        run_id = run_id_of(task, run_id)
-        subscriber = self.background.run(self.begin(coordinator.compiled, run_id, task, None))
-        return ClusterRun(self, self.on_its_loop(coordinator), run_id, subscriber)
+        return BlockingRunHandle(self.background.run(coordinator.submit(task, run_id=run_id)), self.background)
 
-    def handle(self, run_id: str) -> ClusterRun:
+    def handle(self, run_id: str) -> BlockingRunHandle:
         """The handle of a run that this or another program has submitted. Raises RunNotFound, and FingerprintMismatch for a pipeline
         that travelled by value."""
-        return ClusterRun(self, self.on_its_loop(self.background.run(self._coordinator_of(run_id))), run_id)
+        return BlockingRunHandle(self.background.run(self._coordinator_of(run_id)).handle(run_id), self.background)
 
     def resume_all(self) -> int:
         """Resume every unfinished run of the store that has no owner, on whichever cluster it started; how many.
@@ -269,22 +259,21 @@ class Cluster(ClusterClient):
 
     # --- on the cluster's loop -------------------------------------------------------------------------------------------------
 
-    def on_its_loop(self, coordinator: ClusterCoordinator) -> ClusterCoordinator:
-        """The twin of a coordinator that is only used on the cluster's loop, one for all runs of its pipeline."""
-        return self._twins.setdefault(coordinator.compiled.identity, coordinator.twin())
-
-    def _without_hook(self, pipeline: Pipeline | str | ClusterCoordinator, settings: dict[str, Any]) -> ClusterCoordinator:
+    def _without_hook(self, pipeline: Pipeline | str | Coordinator, settings: dict[str, Any]) -> Coordinator:
         """The coordinator for runs without an `on_event` hook. Raises InvalidConfig for one that has a hook."""
-        made = pipeline if isinstance(pipeline, ClusterCoordinator) else wrap(pipeline, cluster=self, **settings)
-        assert isinstance(made, ClusterCoordinator)
-        if made.has_hook:
+        made = pipeline if isinstance(pipeline, Coordinator) else wrap(pipeline, cluster=self, **settings)
+        if not isinstance(made.connection, ClusterConnection):
+            raise InvalidConfig(
+                "the coordinator must run on a cluster, got a local coordinator. Create it with wrap(..., cluster=cluster)."
+            )
+        if made.on_event is not None:
             raise InvalidConfig(
                 "a cluster's map and submit send no events; leave on_event out, or call run or submit of wrap(pipeline, cluster=cluster, "
                 "on_event=...)"
             )
         return made
 
-    async def _coordinator_of(self, run_id: str) -> ClusterCoordinator:
+    async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)
         known = self._definitions.get(plan.fingerprint) or await definition_in(self._store, plan)
         if known is None:

@@ -187,7 +187,7 @@ COORDINATOR_FULL = "ShardFull"
 class RunSubmission(_Message, frozen=True):
     """Run a task, or resume it. `definition` = identity of its pipeline, b"" where the coordinator must find that by itself. `task` is
     None for a run that must exist. `listening`: its events are wanted. `trace` = the context of the span that submits it, "" for none.
-    `budget` = that of a new run, None for that of its definition."""
+    `budget` = that of a new run, None for that of its definition. For `passive`, see `RunRequest`."""
 
     run_id: str
     definition: bytes
@@ -195,6 +195,7 @@ class RunSubmission(_Message, frozen=True):
     listening: bool = False
     trace: str = ""
     budget: BudgetSpec | None = None
+    passive: bool = False
 
 
 class SubmissionAccepted(_Message, frozen=True):

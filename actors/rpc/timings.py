@@ -25,7 +25,6 @@ class Timings:
     """The times of one coordinator, and the clock by which silence is measured."""
 
     tick_s: float = 0.05
-    foreign_poll_s: float = 0.5  # runs of other owners are checked
     others_poll_s: float = 1.0  # the leases of the other coordinators are looked at
     collect_hold_s: float = 2.0  # a client that asks for notifications is answered at the latest
     room_wait_s: float = 1.0  # a submission to a full coordinator is answered at the latest, to be made again

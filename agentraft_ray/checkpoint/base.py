@@ -10,7 +10,6 @@ append, where, and that it happens once. Every call that changes a log is atomic
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Sequence
@@ -25,6 +24,7 @@ from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, 
 from agentraft_ray.identity import NO_OWNER, OwnerToken
 
 __all__ = [
+    "MAX_QUEUE_ENTRIES",
     "Admission",
     "Answer",
     "AnswerKind",
@@ -48,6 +48,9 @@ __all__ = [
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
 RunPart = Literal["unfinished", "finished"]
+
+MAX_QUEUE_ENTRIES = 50_000
+"""The number of entries that the queue of an owner keeps. Older entries are dropped."""
 
 
 class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -312,23 +315,38 @@ class RunStore(ABC):
 
     @abstractmethod
     async def push_command(self, run_id: str, command: Command) -> bool:
-        """Put a command into the run's inbox. False if its id was pushed before or the run is finished or unknown."""
+        """Put a command into the run's inbox, and `notify` the run's owner.
+
+        Returns False if the command's id was pushed before, or if the run is finished or unknown.
+        """
+
+    @abstractmethod
+    async def notify(self, owner: str, run_id: str) -> None:
+        """Append a run id to the queue of an owner. Does nothing unless the owner's lease is alive.
+
+        The queue is a hint and need not be durable: commands stay in the inbox of their run until an append takes them.
+        """
+
+    @abstractmethod
+    async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
+        """Wait for entries in the queue of an owner. Reading again with the same cursor returns the same entries.
+
+        Args:
+            cursor: The cursor that the previous call returned, or "" to start at the beginning.
+            timeout_s: The longest time to wait. The call may return earlier without entries.
+
+        Returns:
+            The next cursor, and the run ids after `cursor`, oldest first.
+        """
 
     @abstractmethod
     async def inbox(self, run_id: str) -> list[Command]:
         """The commands that wait, in the order they came."""
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """Those inboxes of many runs that are not empty. Owners poll this all the time, and nearly always get nothing.
-
-        An inbox that cannot be read now counts as empty, so that it does not hide the others.
-        """
-        found = {}
-        for run_id in run_ids:
-            with contextlib.suppress(StoreError):
-                if commands := await self.inbox(run_id):
-                    found[run_id] = commands
-        return found
+        """Return the inboxes of these runs that are not empty. An unreadable inbox counts as empty, so that it does not hide the others."""
+        found = await _each(self.inbox(run_id) for run_id in run_ids)
+        return {run_id: commands for run_id, commands in zip(run_ids, found, strict=True) if isinstance(commands, list) and commands}
 
     @abstractmethod
     async def renew_lease(self, owner: str, ttl_s: float) -> None:

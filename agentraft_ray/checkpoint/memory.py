@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import itertools
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray.checkpoint.base import (
+    MAX_QUEUE_ENTRIES,
     Admission,
     Answer,
     AnswerKind,
@@ -82,6 +86,8 @@ class LogTable:
         self.finished_at: dict[str, float] = {}
         self.leases: dict[str, float] = {}
         self.revoked: dict[str, float] = {}
+        self.queues: dict[str, deque[tuple[int, str]]] = {}  # owner -> (position, run id)
+        self._queued = 0
         self.documents: dict[str, bytes] = {}
         self._numbers = itertools.count(1)
 
@@ -239,7 +245,21 @@ class LogTable:
             raise inbox_full(run_id, self.limits.max_inbox)
         row.command_ids.add(command.id)
         row.inbox[command.id] = command.body
+        self.notify(row.token.owner, run_id)
         return True
+
+    def notify(self, owner: str, run_id: str) -> None:
+        """Append a run id to the queue of an owner whose lease is alive."""
+        if self.lease_alive(owner):
+            self._queued += 1
+            self.queues.setdefault(owner, deque(maxlen=MAX_QUEUE_ENTRIES)).append((self._queued, run_id))
+
+    def read_queue(self, owner: str, cursor: str) -> tuple[str, list[str]]:
+        """Return the next cursor and the entries after `cursor`. Earlier entries are removed."""
+        queue, after = self.queues.get(owner), int(cursor or 0)
+        while queue and queue[0][0] <= after:
+            queue.popleft()
+        return (str(queue[-1][0]), [run_id for _, run_id in queue]) if queue else (cursor, [])
 
     def inbox(self, run_id: str) -> list[Command]:
         """The commands that wait, in the order they came."""
@@ -255,6 +275,7 @@ class LogTable:
     def release_lease(self, owner: str) -> None:
         """Give a lease back."""
         self.leases.pop(owner, None)
+        self.queues.pop(owner, None)
 
     def revoke_lease(self, owner: str) -> None:
         """Revoke a lease."""
@@ -262,6 +283,7 @@ class LogTable:
         self.revoked = {one: until for one, until in self.revoked.items() if until > now}
         self.revoked[owner] = now + self.limits.lease_revoked_s
         self.leases.pop(owner, None)
+        self.queues.pop(owner, None)
 
     def put_document(self, name: str, data: bytes) -> None:
         """Store a document."""
@@ -274,7 +296,7 @@ class LogTable:
         if until is None:
             return False
         if until <= self.clock():
-            del self.leases[owner]
+            self.release_lease(owner)
             return False
         return True
 
@@ -325,6 +347,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     def __init__(self, *, limits: Limits | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self.table = LogTable(clock, limits)
         self._turn = threading.RLock()  # event loops in several threads may share the store
+        self._readers: dict[asyncio.Future[None], str] = {}  # the calls of `read_queue` that wait, with their owners
         self._saved: dict[str, list[tuple[int, bytes]]] = {}
 
     async def open(self) -> None:
@@ -402,7 +425,43 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def push_command(self, run_id: str, command: Command) -> bool:
         """See `RunStore.push_command`."""
         with self._turn:
-            return self.table.push_command(run_id, command)
+            is_pushed = self.table.push_command(run_id, command)
+            if is_pushed:
+                self._wake(self.table.runs[run_id].token.owner)
+            return is_pushed
+
+    async def notify(self, owner: str, run_id: str) -> None:
+        """See `RunStore.notify`."""
+        with self._turn:
+            self.table.notify(owner, run_id)
+            self._wake(owner)
+
+    async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
+        """See `RunStore.read_queue`."""
+        with self._turn:
+            found = self.table.read_queue(owner, cursor)
+            if found[1]:
+                return found
+            woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._readers[woken] = owner
+        try:
+            await asyncio.wait([woken], timeout=timeout_s)
+        finally:
+            with self._turn:
+                self._readers.pop(woken, None)
+        with self._turn:
+            return self.table.read_queue(owner, cursor)
+
+    def _wake(self, owner: str) -> None:
+        for woken in [woken for woken, reader in self._readers.items() if reader == owner]:
+            del self._readers[woken]
+            with contextlib.suppress(RuntimeError):  # its event loop is closed
+                woken.get_loop().call_soon_threadsafe(woken.set_result, None)
+
+    async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """See `RunStore.inboxes`."""
+        with self._turn:
+            return {run_id: commands for run_id in run_ids if (commands := self.table.inbox(run_id))}
 
     async def inbox(self, run_id: str) -> list[Command]:
         """See `RunStore.inbox`."""

@@ -19,6 +19,7 @@ from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import (
+    MAX_QUEUE_ENTRIES,
     Admission,
     Answer,
     AppendEntry,
@@ -44,6 +45,7 @@ from agentraft_ray.checkpoint.scripts import (
     DOCUMENTS,
     INDEX,
     KEEP_SAVED,
+    NOTIFY,
     RELEASE,
     RENEW,
     REVOKED,
@@ -69,6 +71,9 @@ __all__ = ["LoopState", "RedisCheckpointStore", "ServerAddress", "ServerCalls"]
 
 T = TypeVar("T")
 _VISIT_S = 1.0  # without reading
+_MAX_QUEUE_READERS = 1_024  # owners on one event loop that block on their queues, each on its own connection
+_QUEUE_BATCH = 1_000
+_QUEUE_TTL_MS = 600_000
 _RESERVED = 3  # connections that reads leave free: for the writer, the check of its durability, and leases
 
 
@@ -81,6 +86,7 @@ class LoopState:
     reads: asyncio.Semaphore
     leases: asyncio.Semaphore
     guard: AsyncGenerator[None, None]
+    queues: ServerConnections
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +129,9 @@ class ServerCalls:
         connections = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
         wait_ms = int(min(2.0, timeout_s / 2) * 1000)
         writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
-        here = LoopState(connections, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), _closing(connections))
+        queues = ServerConnections(self._connect(blocking=False, max_connections=_MAX_QUEUE_READERS), self.verify, self.revive)
+        guard = _closing(connections, queues)
+        here = LoopState(connections, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), guard, queues)
         with self._loops_lock:
             self._loops = {one: held for one, held in self._loops.items() if not one.is_closed()} | {loop: here}
         # An event loop closes its asynchronous generators when it ends: a store that was not closed then closes its sockets.
@@ -168,6 +176,19 @@ class ServerCalls:
                     return await _heeding_cancellation(call(here.connections.client))
                 except (RedisError, OSError) as error:
                     await here.connections.repair(await retries.wait_out(error, key), (TRANSITION, INDEX))
+
+    async def read_stream(self, key: str, cursor: str, timeout_s: float) -> list[tuple[bytes, dict[bytes, bytes]]]:
+        """Wait for the entries of a stream after `cursor`, on a connection that no other call needs."""
+        queues = (await self.here()).queues
+        block_ms = max(1, int(min(timeout_s, self._address.timeout_s * 0.8) * 1000))  # the reply must come before the socket times out
+        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        while True:
+            try:
+                reply = await _heeding_cancellation(queues.client.xread({key: cursor}, _QUEUE_BATCH, block_ms))
+            except (RedisError, OSError) as error:
+                await queues.repair(await retries.wait_out(error, key))
+            else:
+                return list(reply[0][1]) if reply else []
 
     async def run_script(self, script: str, keys: Sequence[str], args: Sequence[Any], *, lease: bool = False) -> Any:
         """Run a script that may be repeated."""
@@ -269,11 +290,12 @@ async def _heeding_cancellation(work: Awaitable[T]) -> T:
         raise
 
 
-async def _closing(connections: ServerConnections) -> AsyncGenerator[None, None]:
+async def _closing(*connections: ServerConnections) -> AsyncGenerator[None, None]:
     try:
         yield
     finally:
-        await connections.close()
+        for one in connections:
+            await one.close()
 
 
 _CHUNK = 500  # runs looked at in one round trip of a sweep
@@ -514,7 +536,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             if reply[0] == b"full":
                 raise inbox_full(run_id, self.limits.max_inbox)
             raise refused(run_id, reply, self._calls.shown_url)
+        # On a Redis Cluster the queue is in another slot, so it cannot be written by the same script. The owner is read after the push:
+        # a later owner finds the command when it claims the run. A repeated push notifies too, in case the first one was interrupted.
+        with contextlib.suppress(StoreError):  # the command is stored, and the owner's next sweep finds it
+            meta = await self.meta(run_id)
+            if meta is not None and meta.status != "finished" and meta.token.owner:
+                await self.notify(meta.token.owner, run_id)
         return bool(reply)
+
+    async def notify(self, owner: str, run_id: str) -> None:
+        """See `RunStore.notify`."""
+        await self._calls.run_script(NOTIFY, (self.keys.lease(owner), self.keys.queue(owner)), (run_id, MAX_QUEUE_ENTRIES, _QUEUE_TTL_MS))
+
+    async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> tuple[str, list[str]]:
+        """See `RunStore.read_queue`."""
+        entries = await self._calls.read_stream(self.keys.queue(owner), cursor or "0", timeout_s)
+        return entries[-1][0].decode() if entries else cursor, [fields[b"run"].decode() for _, fields in entries]
 
     async def delete_run(self, run_id: str) -> int:
         """See `RunStore.delete_run`."""
@@ -602,12 +639,19 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return [Command(name.decode(), body) for _, name, body in ordered]
 
     async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
-        """See `RunStore.inboxes`. One command if all are empty; on a Redis Cluster, one round trip to each server."""
+        """See `RunStore.inboxes`. One command for every 500 empty inboxes; on a Redis Cluster, one round trip to each server."""
+        found: dict[str, list[Command]] = {}
+        for start in range(0, len(run_ids), _CHUNK):
+            if await self._may_have_commands(run_ids[start : start + _CHUNK]):
+                found |= await super().inboxes(run_ids[start : start + _CHUNK])
+        return found
+
+    async def _may_have_commands(self, run_ids: Sequence[str]) -> bool:
         keys = [self.keys.run(run_id).inbox for run_id in run_ids]
-        with contextlib.suppress(StoreError):  # on a Redis Cluster, the other servers may still answer
-            if not keys or not await self._calls.read(lambda client: client.exists(*keys), ""):
-                return {}
-        return await super().inboxes(run_ids)
+        try:
+            return bool(await self._calls.read(lambda client: client.exists(*keys), ""))
+        except StoreError:  # on a Redis Cluster, the other servers may still answer
+            return True
 
     async def open_runs(self) -> list[str]:
         """See `RunStore.open_runs`."""

@@ -24,6 +24,7 @@ __all__ = [
     "DOCUMENTS",
     "INDEX",
     "KEEP_SAVED",
+    "NOTIFY",
     "RELEASE",
     "RENEW",
     "REVOKED",
@@ -414,6 +415,14 @@ redis.call('SET', KEYS[1], '1', 'PX', ARGV[1])
 return 1
 """
 
+# KEYS: lease, queue. ARGV: run id, maximum length, milliseconds until an unused queue expires.
+NOTIFY = """
+if redis.call('GET', KEYS[1]) ~= '1' then return 0 end
+redis.call('XADD', KEYS[2], 'MAXLEN', '~', ARGV[2], '*', 'run', ARGV[1])
+redis.call('PEXPIRE', KEYS[2], ARGV[3])
+return 1
+"""
+
 # KEYS: lease. One that was revoked stays so: its owner must not take it again.
 RELEASE = """
 if redis.call('GET', KEYS[1]) ~= 'revoked' then redis.call('DEL', KEYS[1]) end
@@ -431,7 +440,7 @@ for _, words in ipairs({
   {'HMGET', key, '1'}, {'HGET', key, '1'}, {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
   {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'}, {'LINDEX', key, '0'}, {'RPUSH', key, '1'},
   {'LPOS', key, '1'}, {'ZADD', key, '1', '1'}, {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
-  {'ZRANGEBYSCORE', key, '0', '1'}, {'TIME'}
+  {'ZRANGEBYSCORE', key, '0', '1'}, {'XADD', key, '*', '1', '1'}, {'XREAD', 'STREAMS', key, '0'}, {'TIME'}
 }) do
   if not redis.acl_check_cmd(unpack(words)) then denied[#denied + 1] = words[1] end
 end
@@ -504,13 +513,17 @@ class Keys:
         """The lease of a coordinator."""
         return f"{self.prefix}:lease:{{{owner}}}"
 
+    def queue(self, owner: str) -> str:
+        """The stream of the ids of runs that a coordinator should check. It is in the slot of the coordinator's lease."""
+        return f"{self.prefix}:queue:{{{owner}}}"
+
     def is_ours(self, key: str) -> bool:
         """Whether a key is one that this registry can make."""
         if key in {self.open, self.finished, self.documents}:
             return True
         head, _, rest = key.partition(":{")
         inside, _, suffix = rest.partition("}")
-        if head == f"{self.prefix}:lease":
+        if head in {f"{self.prefix}:lease", f"{self.prefix}:queue"}:
             return bool(inside) and not suffix
         return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "barrier"}
 

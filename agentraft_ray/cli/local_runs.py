@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import NamedTuple, Protocol, Self
 
 from agentraft_ray.api import coordinator_of
+from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster.progress import ProgressLine, Tally
@@ -26,7 +27,6 @@ from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
-from agentraft_ray.runtime.coordinator import Coordinator
 
 __all__ = ["Batch", "LocalDriver", "RetryOptions", "refused"]
 

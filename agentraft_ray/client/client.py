@@ -7,6 +7,7 @@ pruning change logs from here, each under the store's own rules.
 from __future__ import annotations
 
 import contextlib
+import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
@@ -19,7 +20,7 @@ from agentraft_ray.client import audit as auditing
 from agentraft_ray.client.change_feed import ChangeFeed
 from agentraft_ray.client.outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client.scoreboard import StoreScores
-from agentraft_ray.client.subscriptions import ENDORSE, FoldCache, RunFold, Watch, follow, refuse_absent
+from agentraft_ray.client.subscriptions import ENDORSE, FoldCache, RunFold, follow, refuse_absent
 from agentraft_ray.client.summaries import RunFilter, Summaries, list_page
 from agentraft_ray.client.traces import trace_of_attempt
 from agentraft_ray.client.views import (
@@ -35,12 +36,21 @@ from agentraft_ray.client.views import (
     timeline,
     waits_of,
 )
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
-from agentraft_ray.events import Event
+from agentraft_ray.errors import (
+    AgentRaftError,
+    FingerprintMismatch,
+    InvalidConfig,
+    RunExpired,
+    RunIdConflict,
+    RunNotFound,
+    StoreUnavailable,
+)
+from agentraft_ray.events import Event, event_of
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.state import RunState
+from agentraft_ray.result import Commits, RunResult, result_of
 from agentraft_ray.runtime.commands import (
     answer_command,
     approval_command,
@@ -54,9 +64,13 @@ from agentraft_ray.runtime.commands import (
     reopen,
     wake_command,
 )
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.forking import fork
 from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.log_watcher import LogWatcher
 from agentraft_ray.runtime.observers import logged_events
+from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
+from agentraft_ray.runtime.recovery import changed_pipeline, refuse_unreadable
 from agentraft_ray.runtime.run_log import RunLogs, is_partial
 from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.trace import TracedCall
@@ -78,7 +92,7 @@ class Client:
         self.store = store
         self.logs = RunLogs(store, cipher or NoCipher())
         self.limits = limits or Limits()
-        self.watch = Watch(store, self.limits.inbox_poll_s)
+        self.watch = LogWatcher(store, self.limits.inbox_poll_s)
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
         self._summaries = Summaries(self.logs)
@@ -101,6 +115,34 @@ class Client:
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         [found] = await self._summaries.of([(run_id, meta)])
         return found
+
+    async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
+        """Return the current state of a run. Outputs have the types that the steps of `compiled` declare, or are plain data without it."""
+        started, commits = time.perf_counter(), Commits(self.limits.max_result_steps)
+        state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
+        return await result_of(state, self.outputs_of(state, compiled), commits, started)
+
+    def outputs_of(self, state: RunState, compiled: CompiledPipeline | None) -> RunOutputs:
+        """Return the reader of the outputs of a run that may have been started with another version of `compiled`."""
+        types = types_in_log(state, [] if compiled is None else compiled.output_types)
+        return RunOutputs(state, types, self.store, self.logs.cipher, self.limits.max_cached_outputs_bytes)
+
+    async def has_ended(self, run_id: str) -> bool:
+        """Return True if the run has finished, even if its log has expired."""
+        return (await self.logs.meta(check_run_id(run_id))).status == "finished"
+
+    async def refuse_changed(self, run_id: str, compiled: CompiledPipeline, *, even_finished: bool = False) -> None:
+        """Raise FingerprintMismatch if a run was admitted with another pipeline, or has outputs that this pipeline cannot read.
+
+        A finished run is answered from its log with any pipeline, so it is checked only with `even_finished`.
+        """
+        admitted = await self.logs.admitted_plan(check_run_id(run_id))
+        if not even_finished and await self.has_ended(run_id):
+            return
+        if admitted.fingerprint != compiled.plan.fingerprint:
+            error = changed_pipeline(admitted, compiled.plan)
+            raise FingerprintMismatch(f"run {run_id}: {error}", run_id=run_id, **error.fields)
+        await refuse_unreadable(self.logs, run_id, compiled)
 
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
         """Some runs on one line each; those that are not there, or have expired, are left out."""
@@ -303,16 +345,26 @@ class Client:
         if not command_id or command_id not in state.commands:
             await push(self.logs, run_id, _named(command(state), command_id))
 
-    async def cancel(self, run_id: str, *, by: str = "", command_id: str = "") -> bool:
-        """End a run. True: it has ended now. False: its coordinator will end it when it reads the inbox."""
+    async def cancel(self, run_id: str, *, by: str = "", command_id: str = "", on_event: Callable[[Event], None] | None = None) -> bool:
+        """Cancel a run. A finished run is unchanged, and a run that no coordinator is executing is ended by this call.
+
+        Args:
+            by: The name to record in the log.
+            command_id: An id that makes the request safe to repeat.
+            on_event: Receives the events of a run that this call ends.
+
+        Returns:
+            True if the run has ended, or False if its coordinator will end it.
+        """
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         if meta.status == "finished":
             return True
         await push(self.logs, run_id, _named(cancel_command(by), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
+        tell = None if on_event is None else lambda state, announce: on_event(event_of(run_id, state.plan, announce))
         async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
-            return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s)
+            return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s, tell=tell)
 
     async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
         """Reopen a failed or cancelled run; see `Coordinator.retry`. It runs when it is resumed."""
@@ -326,9 +378,10 @@ class Client:
         Raises RunIdConflict where that is another run or another fork, AgentRaftError for an unknown step, FingerprintMismatch.
         """
         await refuse_absent(self.logs, check_run_id(run_id))
-        plan = plan or await self.logs.admitted_plan(run_id)
-        if plan.index_of(step) is None:
-            raise AgentRaftError(f"run {run_id}: pipeline {plan.spec.name!r} has no step {step!r} to fork at", run_id=run_id, step=step)
+        if plan is None:
+            plan = await self.logs.admitted_plan(run_id)
+            if plan.index_of(step) is None:
+                raise AgentRaftError(f"run {run_id}: pipeline {plan.spec.name!r} has no step {step!r} to fork at", run_id=run_id, step=step)
         wanted = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
         async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
             try:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from copy import copy
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import StoreError
 from agentraft_ray.runtime.commands import cancel_children
 from agentraft_ray.runtime.run_log import RunLogs
-from agentraft_ray.runtime.scheduler import Scheduler
+from agentraft_ray.runtime.scheduler import ActiveRun, Scheduler
 
 __all__ = ["AppendQueue"]
+
+R = TypeVar("R", bound=ActiveRun)
 
 _IN_FLIGHT_MAX = 2
 # A second batch is sent while one is in flight when it has so many appends, or has waited so long; else when the first one returns.
@@ -21,7 +23,7 @@ _GATHER_RUNS, _GATHER_S = 64, 0.02
 _ROUNDS_TO_SEND = 2  # of the event loop, from the start of a batch to its socket
 
 
-class AppendQueue:
+class AppendQueue(Generic[R]):
     """Empties the `appends` of a scheduler into its logs, at most `max_runs` in a batch. `spawn` makes a task of what takes time.
 
     `appended` processes the answers; a host may do something else first.
@@ -29,11 +31,11 @@ class AppendQueue:
 
     def __init__(
         self,
-        scheduler: Scheduler[Any],
+        scheduler: Scheduler[R],
         logs: RunLogs,
         max_runs: int,
         spawn: Callable[[Coroutine[Any, Any, None]], object],
-        appended: Callable[[Any, Any], None] | None = None,
+        appended: Callable[[Sequence[tuple[R, AppendEntry]], Sequence[Answer | StoreError]], None] | None = None,
     ) -> None:
         self.refused = 0
         self._scheduler = scheduler
@@ -58,12 +60,12 @@ class AppendQueue:
         elif self._gathering is None:
             self._gathering = asyncio.get_running_loop().call_later(_GATHER_S, self._start)
 
-    def end(self, run: Any) -> None:
+    def end(self, run: R) -> None:
         """Append the end of a run when its children have been told to end. So a process that dies in between leaves none behind: the run
         resumes elsewhere, and they are told again."""
         self._spawn(self._end(run))
 
-    async def _end(self, run: Any) -> None:
+    async def _end(self, run: R) -> None:
         try:
             await cancel_children(self._logs, run.state.children)
         except StoreError as error:

@@ -5,20 +5,24 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections import OrderedDict
+import sys
+import time
+from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import msgspec
 
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
 from agentraft_ray.errors import (
+    AgentRaftError,
     InvalidConfig,
     LogRewound,
 )
 from agentraft_ray.events import Event, event_of, verdict_of
 from agentraft_ray.protocol.announce import announcements
 from agentraft_ray.protocol.messages import Announce
-from agentraft_ray.protocol.records import OwnerClaimed, Record, RolledBack, StepCommitted
+from agentraft_ray.protocol.plan import Plan
+from agentraft_ray.protocol.records import OwnerClaimed, Record, RolledBack, RunFinished, StepCommitted
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.run_log import RunLogs
@@ -26,6 +30,7 @@ from agentraft_ray.runtime.step_runner import ends_us
 
 __all__ = [
     "EventHook",
+    "EventSequencer",
     "EventSink",
     "Mirror",
     "announcements_of",
@@ -43,21 +48,14 @@ EventHook = Callable[[Event], Awaitable[None] | None]
 
 
 class EventSink:
-    """Calls a hook with every event. What an async hook does runs beside the run; `flush` waits for it.
-
-    `has_begun` = an event was sent; `position` = how far into the log, -1 for not at all.
-    """
+    """Calls a hook with every event. What an async hook does runs beside the run; `flush` waits for it."""
 
     def __init__(self, hook: EventHook) -> None:
         self._hook = hook
-        self.has_begun = False
-        self.position = -1
         self._tail: asyncio.Task[None] | None = None
 
     def put(self, event: Event) -> None:
         """Send one event."""
-        self.has_begun = True
-        self.position = max(self.position, event.position)
         try:
             waiting = self._hook(event)
         except BaseException as error:  # noqa: BLE001 - the boundary to the user's code
@@ -70,6 +68,100 @@ class EventSink:
         """Return when the hook has dealt with every event."""
         if self._tail is not None:
             await self._tail
+
+
+_BEFORE_ALL = (-1, -1)
+_FIRST_CLAIM = 2  # the length of a log that ends with its first claim
+
+
+class EventSequencer:
+    """Sends the events of one run to a hook, each once and in order, across epochs and owners.
+
+    A manager sends live events from some log position on. Earlier events that the hook has not received are read from the log first.
+    """
+
+    def __init__(self, logs: RunLogs, run_id: str, plan: Plan, hook: EventHook) -> None:
+        self._logs = logs
+        self._run_id = run_id
+        self._plan = plan  # replaced by the plan in the log, which may differ for a finished run
+        self._sink = EventSink(hook)
+        self._began_at = time.time()
+        self._last = _BEFORE_ALL  # (position, n) of the last event that derives from the log
+        self._backlog: deque[Announce | int] = deque()  # live events, and log positions to catch up to
+        self._reader: asyncio.Task[None] | None = None
+        self._is_attached = False
+
+    def attached(self, index: int, admitted: RunState | None = None) -> None:
+        """Live events follow from log position `index` on. `admitted` is the state of a new run, whose log need not be read."""
+        self._is_attached = True
+        if admitted is not None and self._last == _BEFORE_ALL and self._reader is None:
+            self._put(Announce("run_start", -1, 0, 0, 0, at=admitted.admitted_at))
+            return
+        self._backlog.append(index)
+        if self._reader is None:
+            self._reader = asyncio.get_running_loop().create_task(self._work_off())
+
+    def event(self, announce: Announce) -> None:
+        """Send a live event. An event that arrives before `attached` is ignored, because it will be read from the log."""
+        if self._reader is not None:
+            self._backlog.append(announce)
+        elif self._is_attached:
+            self._put(announce)
+
+    async def flush(self) -> None:
+        """Wait until the hook has handled every event."""
+        if self._reader is not None:
+            await self._reader
+        await self._sink.flush()
+
+    def cancel(self) -> None:
+        """Stop reading the log."""
+        if self._reader is not None:
+            self._reader.cancel()
+
+    async def _work_off(self) -> None:
+        try:
+            while self._backlog:
+                entry = self._backlog.popleft()
+                if isinstance(entry, int):
+                    await self._catch_up(entry)
+                else:
+                    self._put(entry)
+        finally:
+            self._reader = None
+
+    def _put(self, announce: Announce) -> None:
+        if announce.position >= 0:
+            if (announce.position, announce.n) <= self._last:
+                return
+            self._last = (announce.position, announce.n)
+        self._sink.put(event_of(self._run_id, self._plan, announce))
+
+    async def _catch_up(self, index: int) -> None:
+        """Send the missed events before log position `index`. A new follower of an unfinished run starts at the run's last claim."""
+        missed: list[Announce] = []
+        is_new, start = self._last == _BEFORE_ALL, None
+        try:
+            async for state, record in self._logs.replay(self._run_id):
+                if state.index > index:
+                    break
+                self._plan = state.plan
+                if is_new and type(record) is OwnerClaimed and state.index > _FIRST_CLAIM and state.admitted_at < self._began_at:
+                    start = (state.index - 1, Announce("run_start", -1, 0, detail=resumed(state), at=state.admitted_at))
+                elif type(record) is RunFinished:
+                    start = None
+                if state.index > self._last[0]:
+                    missed += announcements_of(state, record)
+        except AgentRaftError as error:
+            _log.warning(
+                "run %s: its earlier events could not be read from its log: %s", self._run_id, error, extra={"run_id": self._run_id}
+            )
+        if start is not None:
+            self._put(start[1])
+            self._last = (start[0], -1)
+        for announce in missed:
+            self._put(announce)
+        self._last = min(self._last, (index - 1, sys.maxsize))  # the log is shorter than before if the store has lost records
 
 
 def announcements_of(state: RunState, record: Record) -> list[Announce]:

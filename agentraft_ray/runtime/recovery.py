@@ -1,7 +1,4 @@
-"""Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read.
-
-On a cluster, `actors/failover.py` finds the runs of a dead coordinator. In one process, the caller resumes a run (`LocalRuns`).
-"""
+"""Recovery: claims a run for an owner, restores it from its log, and skips what this release cannot read."""
 
 from __future__ import annotations
 
@@ -11,14 +8,15 @@ from typing import NamedTuple
 
 from agentraft_ray.checkpoint.base import Answer, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
+from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import Payload, Record, RunParked, StepCommitted, Wait
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.run_log import Acknowledged, AcknowledgedLogs, RunLogs
+from agentraft_ray.runtime.run_log import Acknowledged, AcknowledgedLogs, RunLogs, changed_between
 from agentraft_ray.runtime.scheduler import ActiveRun
 from agentraft_ray.telemetry.tracing import RunTrace
 
-__all__ = ["Recovered", "Recovery", "refuse_unreadable", "rewound_record"]
+__all__ = ["Recovered", "Recovery", "changed_pipeline", "refuse_unreadable", "rewound_record"]
 
 _DETAIL_CHARS_MAX = 500
 
@@ -78,6 +76,14 @@ class Recovery:
 def rewound_record(why: str) -> RunParked:
     """The record that parks a run whose log has lost records."""
     return RunParked.on([Wait("rewound", f" {why}"[:_DETAIL_CHARS_MAX])], time.time())
+
+
+def changed_pipeline(admitted: Plan, plan: Plan) -> FingerprintMismatch:
+    """Return the error for resuming a run with another pipeline. The caller adds the run id."""
+    changed = changed_between(admitted, plan)
+    return FingerprintMismatch(
+        f"it was admitted with another pipeline: {changed}; resume it with the first one, or fork it", changed=changed
+    )
 
 
 async def refuse_unreadable(logs: RunLogs, run_id: str, compiled: CompiledPipeline) -> None:

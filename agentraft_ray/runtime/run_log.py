@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import Admission, Answer, AnswerKind, AppendEntry, NewRun, RunMeta, RunStore
 from agentraft_ray.checkpoint.codec import as_first_written, decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.checkpoint.log_reader import MAX_READ_RECORDS, read_blob, read_records
@@ -210,7 +211,11 @@ class RunLogs:
 
         `remembered` = the highest epoch that this process knows of.
         """
-        return await self.store.append(self.claim_entry(run_id, owner, meta, remembered, trace)[0])
+        answer = await self.store.append(self.claim_entry(run_id, owner, meta, remembered, trace)[0])
+        if answer.kind is AnswerKind.APPENDED and meta.status == "parked" and meta.token.owner != owner:
+            with contextlib.suppress(StoreError):  # the previous owner may still hold the run; its next sweep would notice too
+                await self.store.notify(meta.token.owner, run_id)
+        return answer
 
     def claim_entry(self, run_id: str, owner: str, meta: RunMeta, remembered: int, trace: str = "") -> tuple[AppendEntry, OwnerClaimed]:
         """The append that takes over the run with the store entry `meta`, and the record in it."""

@@ -54,7 +54,7 @@ from agentraft_ray.telemetry.tracing import RunTrace
 from agentraft_ray.tracebacks import without_verdicts
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
 
-__all__ = ["ActiveRun", "Executor", "Scheduler"]
+__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -178,20 +178,52 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
         _log.warning("run %s failed: %s: %s", run_id, record.error.kind, without_verdicts(record.error.message), extra=about)
 
 
-class Executor(Protocol):
+R = TypeVar("R", bound=ActiveRun)
+R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
+
+
+class Executor(Protocol[R_contra]):
     """Carries out the calls of runs. Each is answered with the protocol's own event, through `Scheduler.answered`."""
 
-    def run_step(self, run: Any, command: RunStep) -> None:
+    def run_step(self, run: R_contra, command: RunStep) -> None:
         """Run a step function."""
 
-    def verify(self, run: Any, command: Verify) -> None:
-        """Ask a verifier."""
+    def verify(self, run: R_contra, command: Verify) -> None:
+        """Call a verifier."""
 
-    def cancel(self, run: Any, number: int) -> AnyEvent | None:
-        """Stop the work on a call. The event that says what it has cost, where that is known at once."""
+    def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
+        """Stop the work on a call. Return the event that reports its cost, if that is already known."""
 
-    def spent(self, run: Any) -> Cost:
-        """What the open calls of a run have cost so far, where that is known at once."""
+    def spent(self, run: R_contra) -> Cost:
+        """Return the cost of the run's open calls so far, as far as it is known."""
+
+
+class SchedulerHost(Protocol[R_contra]):
+    """The receiver of a scheduler's output, which is `RunManager`."""
+
+    def on_append(self) -> None:
+        """`Scheduler.appends` has new entries."""
+
+    def on_timer(self, due: float) -> None:
+        """`Scheduler.tick` must be called by this time, in seconds since the epoch."""
+
+    def on_event(self, run: R_contra, announce: Announce) -> None:
+        """A run has an event."""
+
+    def on_ending(self, run: R_contra) -> None:
+        """A run with child runs is about to end. Cancel them, then call `Scheduler.append`."""
+
+    def on_finished(self, run: R_contra) -> None:
+        """The end of a run is in its log."""
+
+    def on_waiting(self, run: R_contra) -> None:
+        """A run waits for a long time, or was released if it `is_gone`."""
+
+    def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
+        """The store has rejected an append, and the run was dropped. It may have a new owner."""
+
+    def on_broken(self, run: R_contra, error: Exception) -> None:
+        """A run cannot continue here, and was dropped."""
 
 
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
@@ -217,8 +249,6 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
     return None if verdict is None else hosted.checked(verdict)
 
 
-R = TypeVar("R", bound=ActiveRun)
-
 _SHORT_BYTES = 1_000  # no output of at most so many is long
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
@@ -226,22 +256,15 @@ _TIMERS_SPARE = 256
 
 
 class Scheduler(Generic[R]):
-    """The active runs of one owner. `clock` gives seconds since the epoch. Set the `on_*` hooks before the first run comes."""
+    """The active runs of one owner. `clock` gives seconds since the epoch."""
 
-    def __init__(self, clock: Callable[[], float], cipher: Cipher, executor: Executor) -> None:
+    def __init__(self, clock: Callable[[], float], cipher: Cipher, executor: Executor[R], host: SchedulerHost[R]) -> None:
         self.clock = clock
         self.cipher = cipher
         self.executor = executor
         self.runs: dict[str, R] = {}
         self.appends: list[R] = []  # runs whose next append waits to be sent
-        self.on_append: Callable[[], None] = _nothing  # something came into `appends`
-        self.on_timer: Callable[[float], None] = _nothing  # `tick` is due at this time, or earlier
-        self.on_event: Callable[[R, Announce], None] = _nothing
-        self.on_finished: Callable[[R], None] = _nothing
-        self.on_ending: Callable[[R], None] = self.append  # a run with running children: they are told before its end is appended
-        self.on_waiting: Callable[[R], None] = _nothing  # for long, or until another process takes it over
-        self.on_refused: Callable[[R, Answer | StoreError], None] = _nothing  # the store refused an append: the run may have a new owner
-        self.on_broken: Callable[[R, Exception], None] = _nothing  # a run cannot continue here
+        self.host = host
         self.is_draining = False
         self.commits = 0  # of all runs, since this process started
         # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
@@ -314,7 +337,7 @@ class Scheduler(Generic[R]):
     def _broke(self, run: R, error: Exception) -> None:
         """Drop a run that cannot continue, without effect on the others."""
         self.drop(run)
-        self.on_broken(run, error)
+        self.host.on_broken(run, error)
 
     def drop(self, run: R) -> None:
         """Forget a run: it has another owner, or is claimed again. Its work is cancelled."""
@@ -391,7 +414,7 @@ class Scheduler(Generic[R]):
         """Queue the append that a run is ready for."""
         if not run.is_gone:
             self.appends.append(run)
-            self.on_append()
+            self.host.on_append()
 
     def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
         """The appends that wait, at most `max_runs` of them, as they go to the store."""
@@ -420,7 +443,7 @@ class Scheduler(Generic[R]):
         """The store has not taken what the run is ready for."""
         if not run.is_gone:
             self.drop(run)
-            self.on_refused(run, answer)
+            self.host.on_refused(run, answer)
 
     def tick(self) -> None:
         """Time has passed."""
@@ -488,7 +511,7 @@ class Scheduler(Generic[R]):
                     if commands is None:
                         run.ready = run.machine.take_ready()
                         if run.state.finished is not None and run.state.children:
-                            self.on_ending(run)
+                            self.host.on_ending(run)
                         else:
                             self.appends.append(run)
                             has_appends = True
@@ -499,13 +522,13 @@ class Scheduler(Generic[R]):
                 except Exception as error:  # noqa: BLE001 - an error breaks only its own run
                     self._broke(run, error)
             if has_appends:
-                self.on_append()
+                self.host.on_append()
 
     def _rest(self, run: R) -> None:
         """There is nothing to do for a run now: others work for it, it waits, or it is over."""
         if run.state.finished is not None:
             self._leave(run)
-            self.on_finished(run)
+            self.host.on_finished(run)
             return
         wake_at = run.machine.wake_at
         if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
@@ -513,16 +536,16 @@ class Scheduler(Generic[R]):
             run.wake_at = wake_at
             heapq.heappush(self._timers, (wake_at, run.run_id))
             if self._timers[0][0] == wake_at:
-                self.on_timer(wake_at)
+                self.host.on_timer(wake_at)
         parked = run.state.parked
         if parked is not None and run.is_draining:  # also a run that waited for something else before: its log says for what
             self._leave(run)
-            self.on_waiting(run)
+            self.host.on_waiting(run)
         elif parked is None:
             run.announced_waits = None
         elif parked != run.announced_waits and run.machine.idle and self._waits_long(run, wake_at):
             run.announced_waits = parked
-            self.on_waiting(run)
+            self.host.on_waiting(run)
 
     def _waits_long(self, run: R, wake_at: float | None) -> bool:
         """Whether observers should get this wait: a breaker's cooldown passes by itself, as most waits for a verifier do."""
@@ -556,7 +579,7 @@ class Scheduler(Generic[R]):
             elif kind is ShutScope:
                 breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
             elif kind is Announce:
-                self.on_event(run, command)  # type: ignore[arg-type]
+                self.host.on_event(run, command)  # type: ignore[arg-type]
             elif kind is CallAcknowledged:
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
@@ -595,7 +618,3 @@ def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned
         failure = msgspec.structs.replace(result.failure, has_answered=True)
         return msgspec.structs.replace(event, result=replace(result, failure=failure))
     return event
-
-
-def _nothing(*_: object) -> None:
-    """The default hook: does nothing."""

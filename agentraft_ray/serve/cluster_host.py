@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from agentraft_ray.actors.breaker.actor import standings_in
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client import Client
+from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.cluster.cluster import Cluster
-from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
@@ -24,7 +24,7 @@ __all__ = ["ClusterHost", "opened_on_cluster"]
 class ClusterHost:
     """See `Host`. `coordinators` = what may be submitted, by name. The cluster adopts runs without an owner by itself."""
 
-    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, ClusterCoordinator]) -> None:
+    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, Coordinator]) -> None:
         self._cluster = cluster
         self._client = client
         self._coordinators = coordinators
@@ -58,7 +58,6 @@ class ClusterHost:
 
     async def look(self, run_id: str) -> None:
         """See `Host.look`."""
-        await self._cluster.background.wait(self._cluster.look(run_id))
         meta = await self._client.logs.meta(run_id)
         if meta.status != "finished" and not await self._client.store.lease_alive(meta.token.owner):
             await self.resume(run_id)
@@ -93,7 +92,7 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
     return opening
 
 
-def _coordinators(cluster: Cluster, settings: ServeSettings) -> dict[str, ClusterCoordinator]:
+def _coordinators(cluster: Cluster, settings: ServeSettings) -> dict[str, Coordinator]:
     found = {
         name: cluster.coordinator(one.path, one.verifier or None, one.run_settings(), None) for name, one in settings.pipelines.items()
     }

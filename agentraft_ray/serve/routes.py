@@ -110,7 +110,7 @@ async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Princip
 
 
 async def _notify(services: Services, run_id: str) -> None:
-    """Have the owner of a run read its inbox soon. A child run continues only when its ancestors do, so notify them too."""
+    """Resume a run that has received a command and has no owner. A child run continues only when its ancestors do, so check them too."""
     for one in (run_id, *await services.client.ancestors(run_id)):
         await services.host.look(one)
 

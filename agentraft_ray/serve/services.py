@@ -10,24 +10,28 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
-from agentraft_ray.api import coordinator_of
+from agentraft_ray.api import pipeline_factory
 from agentraft_ray.breaker import BreakerState, ScopeStatus
-from agentraft_ray.checkpoint.base import RunMeta, RunPlace
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import cipher_of, limits_of, store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
+from agentraft_ray.identity import check_run_id
 from agentraft_ray.outages import SCOPE
 from agentraft_ray.pipeline import Task
-from agentraft_ray.protocol.plan import PlanSpec
+from agentraft_ray.protocol.plan import Plan, PlanSpec
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.coordinator import Coordinator
-from agentraft_ray.runtime.run_log import is_partial
+from agentraft_ray.runtime.executor import LocalExecutor, LocalPipeline
+from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.managed_run import RunRequest
+from agentraft_ray.runtime.manager import AtCapacity, RunManager
+from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.serve.auth import Approvers
 from agentraft_ray.serve.guard import RequestSlots, Shares
 from agentraft_ray.serve.settings import ServeSettings
+from agentraft_ray.telemetry.tracing import current_trace
 
 __all__ = [
     "BreakerView",
@@ -93,8 +97,6 @@ def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
 
 _log = logging.getLogger("agentraft_ray")
 
-_CHUNK = 500
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerView:
@@ -126,7 +128,7 @@ class Host(Protocol):
         """Resume an unfinished run; returns whether this host drives it. Raises RunNotFound."""
 
     async def look(self, run_id: str) -> None:
-        """A command was put into the inbox of a run: ask its owner to read it soon."""
+        """Resume a run that has received a command, unless a coordinator already holds it."""
 
     async def breakers(self) -> list[BreakerView]:
         """The state of the breakers, the open ones first."""
@@ -182,26 +184,40 @@ class LocalHost:
     ) -> None:
         self._client = client
         self._references = dict(references)
-        self._max_runs = max_runs
         self._adopt_s = adopt_s
         refuse_alike({name: known.compiled for name, known in self._references.items()})
-        self._coordinators = {known.fingerprint: self._coordinator(known) for known in self._references.values()}
+        self._pipelines = {
+            known.fingerprint: pipeline_factory(known.compiled, client.store, client.logs.cipher, self._note_child)()
+            for known in self._references.values()
+        }
+        self._manager: RunManager[LocalPipeline] = RunManager(
+            client.logs,
+            Owner(client.store, client.limits.lease_ttl_s),
+            LocalExecutor,
+            self._find,
+            client.limits,
+            persistent=True,
+            max_runs=max_runs,
+            on_event=lambda run_id, announce: self._note(run_id, announce.position),
+        )
         self._adopter: asyncio.Task[None] | None = None
-        self._left_alone: set[str] = set()  # runs that this release cannot resume, each logged once
 
     async def open(self) -> None:
         """See `Host.open`."""
         for known in self._references.values():
             await keep(self._client.store, known)
-        if self._references:
-            self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
+        await self._manager.owner.enter()
+        self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
     async def close(self) -> None:
         """See `Host.close`."""
-        if self._adopter is not None:
-            self._adopter.cancel()
-            await asyncio.wait([self._adopter])
-        await asyncio.gather(*(coordinator.close() for coordinator in self._coordinators.values()))
+        adopter, self._adopter = self._adopter, None
+        if adopter is not None:
+            adopter.cancel()
+            await asyncio.wait([adopter])
+            await self._manager.close()
+            await self._manager.owner.leave()
+            await asyncio.gather(*(hosted.children.close() for hosted in self._pipelines.values()))
 
     def plans(self) -> Mapping[str, PlanSpec]:
         """See `Host.plans`."""
@@ -212,79 +228,57 @@ class LocalHost:
         known = self._references.get(name)
         if known is None:
             raise not_served(name, self._references)
-        if sum(coordinator.under_way for coordinator in self._coordinators.values()) >= self._max_runs:
-            raise StoreUnavailable(f"{self._max_runs:,} runs are in progress here; submit again when some of them have ended", url="")
-        handle = await self._coordinators[known.fingerprint].submit(task, run_id=run_id)
-        return handle.created
+        record = task_record(task, known.compiled.limits)
+        submission = RunRequest(check_run_id(run_id), self._pipelines[known.fingerprint], record, trace=current_trace(), passive=True)
+        [answer] = await self._manager.submit([submission])
+        if isinstance(answer, AgentRaftError):
+            raise StoreUnavailable(str(answer), url="") if isinstance(answer, AtCapacity) else answer
+        return answer
 
     async def resume(self, run_id: str) -> bool:
         """See `Host.resume`."""
-        coordinator = self._coordinators.get((await self._client.logs.admitted_plan(run_id)).fingerprint)
-        if coordinator is None:
+        hosted = self._pipelines.get((await self._client.logs.admitted_plan(run_id)).fingerprint)
+        if hosted is None:
             return False
-        await coordinator.recover(run_id)
+        await self._client.refuse_changed(run_id, hosted.compiled)
+        self._manager.recover([run_id], hosted, passive=True)
         return True
 
     async def look(self, run_id: str) -> None:
         """See `Host.look`."""
-        for coordinator in self._coordinators.values():
-            if await coordinator.look(run_id):
-                return
-        await self.resume(run_id)
+        if self._manager.holds(run_id):
+            await self._manager.deliver([run_id])
+        else:
+            await self.resume(run_id)
 
     async def breakers(self) -> list[BreakerView]:
         """See `Host.breakers`."""
-        found: dict[str, tuple[ScopeStatus, int, int]] = {}
-        for coordinator in self._coordinators.values():
-            found.update(coordinator.breakers())
-        return breaker_views(found, time.time())
+        now = time.time()
+        return breaker_views({scope: one for hosted in self._pipelines.values() for scope, one in hosted.standings(now).items()}, now)
 
-    # --- what they are made of -------------------------------------------------------------------------------------------------
+    async def _find(self, admitted: Plan) -> LocalPipeline:
+        hosted = self._pipelines.get(admitted.fingerprint)
+        if hosted is None:
+            raise FingerprintMismatch(f"this server does not have its version of pipeline {admitted.spec.name!r}")
+        return hosted
 
-    def _coordinator(self, known: PipelineReference) -> Coordinator:
-        return coordinator_of(known.compiled, self._client.store, self._client.logs.cipher, self._note)
+    def _note(self, run_id: str, position: int) -> None:
+        if position >= 0:
+            self._client.change_feed.moved(run_id)
+            self._client.watch.nudge(run_id)
 
-    def _note(self, event: Event) -> None:
-        if event.position >= 0:
-            self._client.change_feed.moved(event.run_id)
-            self._client.watch.nudge(event.run_id)
+    def _note_child(self, event: Event) -> None:
+        self._note(event.run_id, event.position)
 
     async def _keep_adopting(self) -> None:
+        manager = self._manager
         while True:
             try:
-                await self._adopt()
+                await manager.resume_lost()
+                await manager.adopt_orphans(lambda run_id, _: run_id not in manager.stuck, watch_waiting=True)
             except StoreError as error:
                 _log.warning("the runs without an owner could not be listed: %s; trying again", error)
             await asyncio.sleep(self._adopt_s)
-
-    async def _adopt(self) -> None:
-        store = self._client.store
-        before: RunPlace | None = None
-        while places := await store.list_runs("unfinished", _CHUNK, before):
-            before = places[-1]
-            metas = await store.metas([place.run_id for place in places])
-            for place, meta in zip(places, metas, strict=True):
-                if isinstance(meta, RunMeta) and meta.index and await self._is_alone(place.run_id, meta):
-                    try:
-                        forked_from = (await self._client.logs.first_record(place.run_id)).forked_from
-                        if not is_partial(forked_from, meta):  # to complete it, fork it again, or cancel it
-                            await self.resume(place.run_id)
-                    except StoreUnavailable:
-                        raise
-                    except AgentRaftError as error:
-                        if isinstance(error, FingerprintMismatch):
-                            self._left_alone.add(place.run_id)
-                        _log.warning("run %s: cannot resume: %s", place.run_id, error, extra={"run_id": place.run_id})
-
-    async def _is_alone(self, run_id: str, meta: RunMeta) -> bool:
-        """Whether a run could resume here and has no owner: neither this process, nor a coordinator with a live lease."""
-        if (
-            run_id in self._left_alone
-            or meta.status == "finished"
-            or any(coordinator.drives(run_id) for coordinator in self._coordinators.values())
-        ):
-            return False
-        return meta.status == "parked" or not await self._client.store.lease_alive(meta.token.owner)
 
 
 def not_served(name: str, known: Iterable[str]) -> InvalidConfig:

@@ -679,6 +679,35 @@ class StoreConformance:
             assert not await store.push_command(pen.run_id, Command("c5", b""))
             assert not await store.push_command(new_run_id(), Command("c6", b""))
 
+    async def test_command_is_queued_for_the_owner_of_its_run(self) -> None:
+        async with self.opened() as store:
+            owner = f"owner-{secrets.token_hex(6)}"
+            pen = await admitted(store, owner)
+            await store.renew_lease(owner, 60.0)
+            assert await store.read_queue(owner, "", 0.01) == ("", [])
+            await store.push_command(pen.run_id, Command("c1", b"body"))
+            assert (await store.read_queue(owner, "", 5.0))[1] == [pen.run_id]
+
+    async def test_queue_wakes_its_reader_and_keeps_entries_until_the_cursor_moves(self) -> None:
+        async with self.opened() as store:
+            owner, other = (f"owner-{secrets.token_hex(6)}" for _ in range(2))
+            await store.notify(owner, "without-lease")
+            for one in (owner, other):
+                await store.renew_lease(one, 60.0)
+            reader = asyncio.create_task(store.read_queue(owner, "", 60.0))
+            await store.notify(other, "of-another-owner")
+            await store.notify(owner, "first")
+            cursor, found = await asyncio.wait_for(reader, 30.0)
+            if not found:  # a read may return early
+                cursor, found = await store.read_queue(owner, cursor, 5.0)
+            assert found == ["first"]
+            await store.notify(owner, "second")
+            await store.notify(owner, "third")
+            after, found = await store.read_queue(owner, cursor, 5.0)
+            assert found == ["second", "third"]
+            assert await store.read_queue(owner, cursor, 5.0) == (after, found)
+            assert await store.read_queue(owner, after, 0.01) == (after, [])
+
     async def test_the_inboxes_of_many_runs_are_read_in_one_call(self) -> None:
         async with self.opened() as store:
             pens = await asyncio.gather(*(admitted(store) for _ in range(10)))

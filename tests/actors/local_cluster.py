@@ -45,7 +45,6 @@ from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.runtime.commands import approval_command, cancel_command
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.runtime.definitions import Definition
-from agentraft_ray.runtime.observers import EventSink
 from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.telemetry.tracing import current_trace
 
@@ -53,7 +52,6 @@ WAIT_S = 20.0
 SERVER = "the store's server"  # `Faults` and `calls` know what coordinators write there as (SERVER, "append"), one for each script
 QUICK = Timings(
     tick_s=0.005,
-    foreign_poll_s=0.03,
     others_poll_s=0.05,
     collect_hold_s=0.2,
     room_wait_s=0.1,
@@ -556,9 +554,9 @@ class Client:
         self, compiled: CompiledPipeline, run_id: str, task: Task | None, *, listens: bool = False, until_waiting: bool = False
     ) -> Subscriber:
         record = None if task is None else task_record(task, self.cluster.limits)
-        sink = EventSink(self.events.setdefault(run_id, []).append) if listens else None
+        hook = self.events.setdefault(run_id, []).append if listens else None
         submission = RunSubmission(run_id, compiled.identity, record, listens, current_trace())
-        return Subscriber(compiled, self.store, NoCipher(), submission, sink, until_waiting=until_waiting)
+        return Subscriber(compiled, self.store, NoCipher(), submission, hook, until_waiting=until_waiting)
 
     async def submit(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> Subscriber:
         """Submit a run (`goal` None: follow one that exists); returns when it is accepted."""
@@ -576,17 +574,13 @@ class Client:
     async def run(self, compiled: CompiledPipeline, run_id: str, goal: str | None = "goal", **words: Any) -> RunResult:
         return await self.result(await self.submit(compiled, run_id, goal, **words))
 
-    async def decide(self, run_id: str, kind: str, step: str, *, look: bool = True, note: str = "") -> None:
-        """Approve or deny through the store; `look` says so to the coordinator."""
+    async def decide(self, run_id: str, kind: str, step: str, *, note: str = "") -> None:
+        """Approve or deny through the store."""
         state = await self.cluster.state(run_id)
         assert await self.store.push_command(run_id, approval_command(state, kind, step, "somebody", note))
-        if look:
-            await self.client_of(run_id).call("look", [run_id])
 
-    async def cancel(self, run_id: str, *, look: bool = True) -> None:
+    async def cancel(self, run_id: str) -> None:
         assert await self.store.push_command(run_id, cancel_command("somebody"))
-        if look:
-            await self.client_of(run_id).call("look", [run_id])
 
     async def close(self) -> None:
         for client in self.coordinator_clients:

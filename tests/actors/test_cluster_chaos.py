@@ -122,4 +122,4 @@ async def _kill(cluster: LocalCluster, chance: random.Random) -> None:
 def _held(cluster: LocalCluster, name: str) -> dict[str, object]:
     actor = cluster.actor(name)
     runs = {run_id: (live.state.index, live.state.parked) for run_id, live in actor.scheduler.runs.items()}
-    return {"runs": runs, "arriving": list(actor.pending_runs.pending), "foreign": list(actor.pending_runs.foreign)}
+    return {"runs": runs, "arriving": list(actor.manager.pending)}

@@ -12,7 +12,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, StepContext, Task
 from agentraft_ray.actors.rpc.messages import Outcome
 from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.cluster.coordinator import ClusterRun
+from agentraft_ray.client.coordinator import BlockingRunHandle
 from agentraft_ray.cluster.results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.runtime.event_loop import EventLoopThread
@@ -94,7 +94,7 @@ async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data
 def test_a_hook_for_events_that_nobody_would_tell_is_refused() -> None:
     with cluster_of(FakeCoordinator()) as cluster:
         coordinator = coordinator_of(cluster)
-        coordinator._on_event = print
+        coordinator.on_event = print
         for call in (lambda: cluster.submit(coordinator, ONE), lambda: cluster.map(coordinator, [ONE])):
             with pytest.raises(InvalidConfig, match="leave on_event out"):
                 call()
@@ -104,7 +104,7 @@ def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
     peer = FakeCoordinator()
     with cluster_of(peer) as cluster:
         cluster._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
-        run = ClusterRun(cluster, coordinator_of(cluster), "run")
+        run = BlockingRunHandle(coordinator_of(cluster).handle("run"), cluster.background)
         with pytest.raises(TimeoutError):
             run.result(0.05)
         peer.is_gone = True
@@ -118,7 +118,7 @@ def test_calls_after_close_say_that_the_cluster_is_closed() -> None:
     cluster = cluster_of(FakeCoordinator())
     coordinator = coordinator_of(cluster)
     cluster.close()
-    for call in (cluster.stats, ClusterRun(cluster, coordinator, "run").result, lambda: coordinator.run_sync(ONE)):
+    for call in (cluster.stats, BlockingRunHandle(coordinator.handle("run"), cluster.background).result, lambda: coordinator.run_sync(ONE)):
         with pytest.raises(StoreUnavailable, match="closed"):
             call()
 

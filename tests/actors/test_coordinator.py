@@ -223,15 +223,14 @@ async def test_a_step_that_overruns_its_time_is_tried_again(cluster: LocalCluste
     await cluster.check("run")
 
 
-@pytest.mark.parametrize("look", [True, False])
-async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(cluster: LocalCluster, look: bool) -> None:
+async def test_an_approval_lets_a_run_continue_and_its_client_hears_the_end(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True), say("send")])
     waiting = await client.run(compiled, "run", until_waiting=True)
     assert waiting.status == "waiting"
     assert waiting.waiting_for == ("approval:draft",)
     subscriber = await client.submit(compiled, "run")
-    await client.decide("run", "approve", "draft", look=look)
+    await client.decide("run", "approve", "draft")
     assert (await client.result(subscriber)).success
     assert cluster.tally.count("draft") == 1
     await cluster.check("run")
@@ -269,7 +268,7 @@ async def test_a_run_that_breaks_at_a_decision_keeps_no_other_one_from_its_own(c
     damaged = cluster.actor(cluster.coordinators[0]).scheduler.runs["damaged"]
     damaged.machine = Damaged(damaged.state)
     for run_id in ("damaged", "whole"):
-        await client.decide(run_id, "approve", "draft", look=False)
+        await client.decide(run_id, "approve", "draft")
     with pytest.raises(LogCorrupted, match="record 7"):
         await client.result(followers[0])
     assert (await client.result(followers[1])).success
@@ -350,33 +349,28 @@ async def test_a_running_run_is_cancelled_and_its_step_with_it(cluster: LocalClu
     await cluster.check("run", outcome="cancelled")
 
 
-async def test_a_waiting_run_is_cancelled_by_the_poll_alone(cluster: LocalCluster) -> None:
+async def test_a_waiting_run_is_cancelled_through_the_queue(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)
     subscriber = await client.submit(compiled, "run")
-    await client.cancel("run", look=False)
+    await client.cancel("run")
     assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
 
-@pytest.mark.parametrize("look", [True, False])
-async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(
-    start: Start, look: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = await start(limits=replace(LIMITS, inbox_poll_s=60.0) if look else LIMITS)
+async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_client(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = await start()
     client = await cluster.client()
     compiled = client.host([say("draft", needs_approval=True)])
     await client.run(compiled, "run", until_waiting=True)
     subscriber = await client.submit(compiled, "run")
 
-    async def empty(run_ids: list[str]) -> dict[str, list[Command]]:
-        return {}  # whoever ended the run has taken the command
+    async def empty(run_id: str) -> list[Command]:
+        return []  # whoever ended the run has taken the command
 
-    monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inboxes", empty)
+    monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inbox", empty)
     assert await Client(client.store, limits=cluster.limits).cancel("run")
-    if look:
-        await client.client_of("run").call("look", ["run"])
     assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
@@ -388,11 +382,11 @@ async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other
     compiled = clients[0].host([say("draft", needs_approval=True), say("send")])
     await clients[0].run(compiled, "run", until_waiting=True)
     followers = [await client.submit(compiled, "run") for client in clients]
-    await until(lambda: all("run" in cluster.actor(cluster.coordinators[0]).scheduler.runs for cluster in clusters), "both wait")
+    await until(lambda: all(cluster.actor(cluster.coordinators[0]).manager.holds("run") for cluster in clusters), "both wait")
     await asyncio.sleep(10 * LIMITS.inbox_poll_s)
     claims = [record for record, _ in await clusters[0].records("run") if isinstance(record, OwnerClaimed)]
     assert len(claims) <= 4
-    await clients[0].decide("run", "approve", "draft", look=False)
+    await clients[0].decide("run", "approve", "draft")
     for client, subscriber in zip(clients, followers, strict=True):
         assert (await client.result(subscriber)).success
     assert clusters[0].tally.count("draft") == 1
@@ -511,7 +505,7 @@ async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start
 
     async def wait(ctx: StepContext) -> str:
         nonlocal most
-        most = max(most, cluster.actor(cluster.coordinators[0]).pending_runs.held)
+        most = max(most, cluster.actor(cluster.coordinators[0]).manager.held)
         await gate.wait()
         return "It is over."
 
@@ -553,16 +547,15 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     for one in followers:
         assert (await client.result(one)).success
     actor = cluster.actor(cluster.coordinators[0])
-    scheduler, pending_runs = actor.scheduler, actor.pending_runs
+    scheduler, manager = actor.scheduler, actor.manager
     assert not scheduler.runs
     assert not scheduler.appends
     assert not actor.executor._open
     assert not scheduler._asked
     await until(lambda: len(scheduler._timers) < 300, "timers of runs that are over")
-    assert not pending_runs.pending
-    assert not pending_runs.foreign
-    assert not pending_runs.known._logs
-    await until(lambda: not pending_runs._tasks, "the intake's tasks")
+    assert not manager.pending
+    assert not manager.known._logs
+    await until(lambda: not manager._tasks, "the intake's tasks")
     assert actor.judges.open == 0
     assert all(pool.open == 0 for pool in actor.pools.values())
     await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")

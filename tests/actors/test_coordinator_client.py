@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -26,13 +25,12 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster.client import CoordinatorClient, Subscription
-from agentraft_ray.cluster.coordinator import ClusterCoordinator
 from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.runtime.environment import Environment
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
 
@@ -216,11 +214,8 @@ def cluster_of(peer: FakeCoordinator) -> Cluster:
     return cluster
 
 
-def coordinator_of(cluster: Cluster, definition: bytes = b"") -> ClusterCoordinator:
-    def no_environment() -> Environment:
-        raise AssertionError("nobody looks at a log")
-
-    return ClusterCoordinator(cluster, replace(COMPILED, definition=definition), no_environment, None)
+def coordinator_of(cluster: Cluster) -> Coordinator:
+    return cluster._coordinator(COMPILED)
 
 
 async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end() -> None:
@@ -251,13 +246,6 @@ async def test_who_waits_for_a_run_of_a_cluster_that_is_closed_is_notified_and_n
         assert (await result).status == "waiting"
         with pytest.raises(StoreUnavailable, match="closed"):
             await handle.result()
-
-
-def test_handles_look_at_a_run_with_the_code_that_follows_it() -> None:
-    with cluster_of(FakeCoordinator()) as cluster:
-        old, same, new = (coordinator_of(cluster, definition) for definition in (b"old", b"old", b"new"))
-        assert cluster.on_its_loop(old) is cluster.on_its_loop(same)
-        assert cluster.on_its_loop(new).compiled is new.compiled
 
 
 def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> None:

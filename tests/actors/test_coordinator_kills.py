@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Event, EventType, Step
-from agentraft_ray.actors import failover
+from agentraft_ray.actors import shards
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.checkpoint import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -380,7 +380,7 @@ async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now, limits = {"s": 0.0}, replace(LIMITS, lease_ttl_s=600.0)
-    monkeypatch.setattr(failover, "time", SimpleNamespace(monotonic=lambda: now["s"]))
+    monkeypatch.setattr(shards, "time", SimpleNamespace(monotonic=lambda: now["s"]))
 
     def passes() -> float:
         now["s"] += 5.0

@@ -23,6 +23,7 @@ from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import cancel_command
 from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
 from agentraft_ray.runtime.local_breakers import LocalBreakers
+from agentraft_ray.runtime.managed_run import ManagedRun
 from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
@@ -74,12 +75,27 @@ def run(hosted: Hosted, run_id: str) -> LiveRun:
         OwnerClaimed(token.epoch, token.owner, time.time()),
     ):
         state.apply(record, encode_record(record))
-    return LiveRun(hosted, state, {}, InMemoryCheckpointStore(), NoCipher())  # type: ignore[arg-type]
+    return ManagedRun(hosted, state, InMemoryCheckpointStore(), NoCipher())  # type: ignore[arg-type]
+
+
+class Host:
+    """A scheduler host that only records broken runs."""
+
+    def __init__(self) -> None:
+        self.broken: list[tuple[str, str]] = []
+
+    def on_broken(self, run: LiveRun, error: Exception) -> None:
+        self.broken.append((run.run_id, str(error)))
+
+    def ignore(self, *_: object) -> None:
+        pass
+
+    on_append = on_timer = on_event = on_ending = on_finished = on_waiting = on_refused = ignore
 
 
 def scheduler_of(workers: Requests, judges: Requests | None = None, clock: Callable[[], float] = time.time) -> Scheduler[LiveRun]:
     executor = RemoteExecutor(lambda _: workers, judges or Requests())
-    scheduler: Scheduler[LiveRun] = Scheduler(clock, NoCipher(), executor)
+    scheduler: Scheduler[LiveRun] = Scheduler(clock, NoCipher(), executor, Host())
     executor.on_answer = scheduler.answered
     return scheduler
 
@@ -184,7 +200,7 @@ def let_wait(scheduler: Scheduler[LiveRun], hosted: Hosted, run_id: str, until: 
 
 def test_a_run_that_breaks_is_given_up_and_the_others_continue() -> None:
     hosted, scheduler, broken = Hosted(), scheduler_of(Requests()), list[tuple[str, str]]()
-    scheduler.on_broken = lambda live, error: broken.append((live.run_id, str(error)))
+    scheduler.host.broken = broken
     for run_id in ("damaged", "whole"):
         let_wait(scheduler, hosted, run_id, time.time())
     scheduler.runs["damaged"].machine = Damaged(scheduler.runs["damaged"].state)

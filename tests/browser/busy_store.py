@@ -81,7 +81,10 @@ async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: f
         last, due, number = time.monotonic(), 0.0, 0
         while True:
             now = time.monotonic()
-            due, last = min(UNDER_WAY_MAX - coordinator.under_way, due + (now - last) * records_per_s / RECORDS), now
+            due, last = (
+                min(UNDER_WAY_MAX - (await coordinator.connection.manager()).held, due + (now - last) * records_per_s / RECORDS),
+                now,
+            )
             for _ in range(int(due)):
                 group.create_task(coordinator.run(Task("move", id=f"moving-{number:06}")))
                 number += 1

@@ -428,9 +428,9 @@ async def test_a_coordinator_that_slept_through_its_lease_does_not_write_what_it
     async with coordinator(server, pipeline) as first, coordinator(server, pipeline) as second, asyncio.timeout(20):
         one = asyncio.create_task(first.run(Task("t", id="r")))
         await begun.wait()
-        owner = (await first._open()).owner
+        owner = (await first.connection.manager()).owner
         owner._renew_later = lambda: None  # it renews its lease once more at most, as if its process slept
-        store = (await second._open()).store
+        store = second.client.store
         while await store.lease_alive(owner.id):
             await asyncio.sleep(0.02)
         result = await second.run(Task("t", id="r"))

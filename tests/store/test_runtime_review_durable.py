@@ -94,7 +94,7 @@ async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(ca
             while (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.02)
             server.kill()
-            await until(lambda: "their store does not answer" in caplog.text, "a poll fails")
+            await until(lambda: "cannot be read" in caplog.text, "reading the queue fails")
             server.start()
             await handle.approve("asked")
             assert (await handle.result()).success

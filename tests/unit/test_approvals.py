@@ -128,8 +128,8 @@ async def test_an_approval_of_an_output_that_changed_meanwhile_has_no_effect() -
 
     scene = Scene(needs_approval=True)
     await scene.here.run(Task("t", id="r"))
-    environment = await scene.elsewhere._open()
-    stale = approval_command(await environment.logs.fold("r"), "approve", "asked", "ann", "")
+    manager = await scene.elsewhere.connection.manager()
+    stale = approval_command(await manager.logs.fold("r"), "approve", "asked", "ann", "")
     await scene.here.deny("r", "asked")
     await scene.here.resume("r")
     await scene.store.push_command("r", stale)
@@ -185,8 +185,8 @@ async def test_another_coordinator_resumes_a_parked_run_while_the_first_one_live
 
 
 async def _hold(coordinator: Coordinator, release: asyncio.Event) -> None:
-    environment = await coordinator._open()
-    async with environment.owner:
+    manager = await coordinator.connection.manager()
+    async with manager.owner:
         await release.wait()
 
 
@@ -396,9 +396,9 @@ async def test_notes_are_bounded() -> None:
 
 async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> None:
     scene = Scene()
-    environment = await scene.here._open()
+    manager = await scene.here.connection.manager()
     from agentraft_ray.runtime.run_log import task_record
 
-    await environment.logs.admit("r", task_record(Task("t"), QUICK), environment.plan)
+    await manager.logs.admit("r", task_record(Task("t"), QUICK), scene.here.compiled.plan)
     assert (await scene.here.result("r")).status == "running"
     assert (await scene.elsewhere.resume("r")).success

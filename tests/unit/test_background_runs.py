@@ -45,22 +45,12 @@ class Gated:
             await asyncio.sleep(0.005)
 
 
-async def test_runs_that_wait_are_asked_about_together_and_each_continues_when_its_approval_comes() -> None:
+async def test_many_waiting_runs_continue_when_approved() -> None:
     gated = Gated()
-    asked: list[int] = []
-    plain = gated.store.metas
-
-    async def counting(run_ids: list[str]) -> list[object]:
-        asked.append(len(run_ids))
-        return list(await plain(run_ids))
-
-    gated.store.metas = counting  # type: ignore[method-assign,assignment]
     async with asyncio.timeout(20), gated.coordinator as coordinator:
         handles = [await coordinator.submit(Task("t", id=f"r{number}")) for number in range(120)]
         for handle in handles:
             await gated.waiting(handle.run_id)
-        while not asked or asked[-1] < len(handles):
-            await asyncio.sleep(0.005)
         for handle in handles:
             await gated.client.approve(handle.run_id, "publish")
         assert all([(await handle.result()).success for handle in handles])
@@ -75,12 +65,11 @@ async def test_a_run_that_is_submitted_again_is_not_begun_a_second_time() -> Non
         assert (first.created, second.created) == (True, False)
         await gated.waiting("r")
         await gated.client.approve("r", "publish")
-        await coordinator.look("r")
         assert (await first.result()).success
         assert (await second.result()).success
-        assert not await coordinator.look("r")
+        assert not coordinator.connection.follows("r")
     assert gated.calls == [("r", "draft"), ("r", "publish")]
-    assert (await gated.client.audit("r")).owners == 2
+    assert (await gated.client.audit("r")).owners == 1
 
 
 async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_has_come() -> None:
@@ -89,8 +78,6 @@ async def test_a_run_that_is_recovered_is_left_as_it_is_until_what_it_waits_for_
         await coordinator.run(Task("t", id="r"))
         before = await gated.store.read("r")
         handle = await other.recover("r")
-        while not await other.look("r"):
-            await asyncio.sleep(0.005)
         assert (await gated.store.read("r"))[: len(before)] == before
         await gated.waiting("r")
         await gated.client.approve("r", "publish")

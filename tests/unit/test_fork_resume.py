@@ -78,9 +78,9 @@ class Chain:
         coordinator = self.coordinator(names, limits=Limits(inbox_poll_s=0.01, drain_s=0.05))
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
         await self.begun.wait()
-        environment = await coordinator._open()
-        self.store.table.release_lease(environment.owner.id)
-        run = coordinator._here().runs.runs["r"]
+        manager = await coordinator.connection.manager()
+        self.store.table.release_lease(manager.owner.id)
+        run = manager.runs["r"]
         run.ready = object()  # a dead process appends nothing any more, not even that it was drained
         work.cancel()
         with contextlib.suppress(asyncio.CancelledError):
@@ -572,8 +572,9 @@ async def test_a_fork_that_broke_off_is_completed_under_its_id() -> None:
     assert (await coordinator.resume("f")).error_kind == "LogCorrupted"
     assert (await coordinator.resume(await coordinator.fork("r", "c", new_id="f"))).success
     assert chain.calls == ["a", "b", "c", "c"]
+    assert await coordinator.fork("r", "c", new_id="f") == "f"
     with pytest.raises(RunIdConflict):
-        await coordinator.fork("r", "c", new_id="f")
+        await coordinator.fork("r", "b", new_id="f")
 
 
 async def test_a_lease_that_cannot_be_had_fails_the_run_as_a_value_and_the_next_one_continues() -> None:

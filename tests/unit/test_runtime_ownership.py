@@ -11,10 +11,10 @@ import pytest
 from agentraft_ray import AgentRaftConfig, InMemoryCheckpointStore, Limits, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.base import AnswerKind
 from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.protocol.records import OwnerClaimed, decode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.commands import end_unattended
-from agentraft_ray.runtime.coordinator import Coordinator
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier import CallableVerifier
 
@@ -62,7 +62,7 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
         taken.append(asyncio.create_task(there.resume("r")))
         await until(lambda: ran)
 
-    (await here._ready()).recovery._logs = StandsStill(store, taken_over)
+    (await here.connection.manager()).recovery._logs = StandsStill(store, taken_over)
     with caplog.at_level("WARNING", "agentraft_ray"):
         resumed = asyncio.create_task(here.resume("r"))
         await until(lambda: "owns it" in caplog.text or len(ran) > 1)
@@ -103,16 +103,14 @@ async def test_a_step_that_another_coordinator_has_committed_is_not_tried_again_
 
     here, there = coordinator("here"), coordinator("there")
     first = asyncio.create_task(here.run(Task("t", id="r")))
-    await until(lambda: ran and (active := here._here().runs) and "r" in active.runs and active.runs["r"].wake_at)
-    active = here._here().runs
-    assert active is not None
-    engine, owner = active.engine, active.environment.owner
-    assert engine._timer is not None
-    engine._timer.cancel()  # it stands still
+    manager = await here.connection.manager()
+    await until(lambda: ran and "r" in manager.runs and manager.runs["r"].wake_at)
+    assert manager._timer is not None
+    manager._timer.cancel()  # it stands still
     store.table.leases.clear()
     assert (await there.resume("r")).success
-    owner._renewed_at -= 2 * LIMITS.lease_ttl_s
-    engine._tick()  # it continues: the time of its retry has come
+    manager.owner._renewed_at -= 2 * LIMITS.lease_ttl_s
+    manager._tick()  # it continues: the time of its retry has come
     assert (await first).success
     assert ran == ["here 0", "there 1"]
 
@@ -144,7 +142,7 @@ async def test_a_run_that_is_taken_before_its_admission_is_answered_is_not_run_t
     await store.written.wait()
     store.table.leases.clear()
     assert (await there.run(Task("t", id="r"))).success
-    (await here._open()).owner.lapses += 1  # as its next renewal notices
+    (await here.connection.manager()).owner.lapses += 1  # as its next renewal notices
     store.answers.set()
     assert (await first).success
     assert ran == ["r"]

@@ -40,6 +40,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline, LogRewound, OutputNotEncodable, StoreUnavailable
+from agentraft_ray.runtime.commands import approval_command
 from agentraft_ray.taxonomy import VerdictKind
 
 QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.01)
@@ -321,6 +322,10 @@ class Outage(InMemoryCheckpointStore):
         self._check()
         return await super().inbox(run_id)
 
+    async def read_queue(self, owner: str, cursor: str, timeout_s: float) -> Any:
+        self._check()
+        return await super().read_queue(owner, cursor, timeout_s)
+
     async def meta(self, run_id: str) -> Any:
         self._check()
         return await super().meta(run_id)
@@ -384,10 +389,9 @@ async def test_a_submitted_run_whose_log_lost_its_tail_is_given_back() -> None:
     async with scene.coordinator as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: scene.store.table.runs["r"].status == "parked")
-        await handle.approve("asked")  # so that it has a change to look at, and finds another log
-        inbox = dict(scene.store.table.runs["r"].inbox)
+        approval = approval_command(await coordinator.client.logs.fold("r"), "approve", "asked", "", "")
         scene.lose_the_tail()
-        scene.store.table.runs["r"].inbox = inbox
+        await scene.store.push_command("r", approval)  # so that the run appends, and finds another log
         assert (await handle.result()).error_kind == "LogRewound"
         assert scene.calls == ["first"]
 
@@ -577,11 +581,12 @@ async def test_a_run_starts_once_and_every_later_epoch_says_where_it_continues()
     async with wrap(pipeline, store=store, limits=QUICK, on_event=seen.append) as coordinator:
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: store.table.runs["r"].status == "parked")
+        assert (await wrap(pipeline, store=store, limits=QUICK).resume("r")).is_parked
         await handle.approve("b")
         await handle.result()
     told = [(event.type.value, event.id, event.detail) for event in seen if event.type.value.startswith("run_")]
     told = [one for one in told if one[0] != "run_parked"]
-    assert [one[0] for one in told] == ["run_start", "run_claimed", "run_success"]
+    assert [one[0] for one in told] == ["run_start", "run_claimed", "run_claimed", "run_success"]
     assert (told[0][1], told[1][2]) == ("r:0:0", "resumed from checkpoint 1 of 2")
 
 

@@ -27,7 +27,7 @@ async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: py
     coordinator, clock = wrap(Pipeline([Step("flaky", flaky)]), config=config), time.time
     async with asyncio.timeout(5):
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
-        while not ((active := coordinator._here().runs) and any(run.wake_at for run in active.runs.values())):
+        while not any(run.wake_at for run in (await coordinator.connection.manager()).runs.values()):
             await asyncio.sleep(0.001)
         monkeypatch.setattr(time, "time", lambda: clock() - 3_600.0)
         assert (await work).success

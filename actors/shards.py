@@ -1,4 +1,4 @@
-"""Failover: a restarted coordinator recovers its runs at once; the others take them over when its lease has expired."""
+"""The shards of a deployment: which owner serves each shard, and when to adopt the runs of a coordinator that has died."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ import logging
 import time
 from collections.abc import Awaitable, Callable
 
-from agentraft_ray.actors.pending_runs import PendingRuns
+from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.names import shard_of
-from agentraft_ray.checkpoint.base import RunMeta, RunStore
+from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import StoreError
+from agentraft_ray.runtime.manager import RunManager
 
-__all__ = ["Failover"]
+__all__ = ["ShardWatch"]
 
 _log = logging.getLogger("agentraft_ray")
 
-_CHUNK = 500
 _ENDED_TURNS = 10  # checks of the other coordinators for each check of runs that have ended
 _OTHERS_WATCHED_S = 60.0  # or two leases, if these last longer: by then the lease of a lost cluster has expired
 
 
-class Failover:
-    """Failover for coordinator `index` of `coordinators` in a deployment: records its owner in the store, and finds runs without an owner.
+class ShardWatch:
+    """Records the owner of shard `index` in the store, watches the leases of the other shards, and has `manager` adopt their runs.
 
     `disown` makes the workers drop the requests of a lost coordinator, before its runs are taken over. `is_late` = whether this
     coordinator's own lease is late: then the store may be unreachable, and other leases prove nothing. `lease_ttl_s` = how long leases
@@ -35,8 +35,7 @@ class Failover:
 
     def __init__(
         self,
-        store: RunStore,
-        pending_runs: PendingRuns,
+        manager: RunManager[LoadedPipeline],
         deployment: str,
         cluster: str,
         index: int,
@@ -46,10 +45,10 @@ class Failover:
         lease_ttl_s: float,
         poll_s: float = 1.0,
     ) -> None:
-        self._store = store
+        self._store = manager.store
         self._disown = disown
         self._is_late = is_late
-        self._pending_runs = pending_runs
+        self._manager = manager
         self._deployment = deployment
         self._cluster = cluster
         self._index = index
@@ -93,46 +92,17 @@ class Failover:
 
         Its runs are those that its number is for, and those that it had taken over from other coordinators.
         """
-        count = 0
-        alive: dict[str, bool] = {"": False}
         its_own = f"{self._cluster}.{index}."
-        open_runs = await self._store.open_runs()
-        for start in range(0, len(open_runs), _CHUNK):
-            part, free = open_runs[start : start + _CHUNK], []
-            for run_id, meta in zip(part, await self._store.metas(part), strict=True):
-                if not isinstance(meta, RunMeta) or meta.status == "finished":
-                    continue
-                owner = meta.token.owner
-                if shard_of(run_id, self._coordinators) != index and not owner.startswith(its_own):
-                    continue
-                if not anybodys and owner and not self._is_of_this_cluster(owner):
-                    continue
-                if owner not in alive:
-                    alive[owner] = await self._store.lease_alive(owner)
-                if not alive[owner]:
-                    free.append((run_id, meta))
-                elif not self._is_of_this_cluster(owner):
-                    self._other_owners[owner] = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
-            are_held = await asyncio.gather(*(self._pending_runs.needs_resuming(run_id, meta) for run_id, meta in free))
-            count += self._pending_runs.recover([run_id for (run_id, _), is_held in zip(free, are_held, strict=True) if not is_held])
-        return count
 
-    async def resume_ended(self) -> None:
-        """Resume the runs that have finished here, but are open in the store: it has lost their ends, as a replica that became the primary
-        without the last writes has. Also those that were admitted although the store did not answer."""
-        ended, unconfirmed = self._pending_runs.ended, self._pending_runs.unconfirmed
-        if not ended and not unconfirmed:
-            return
-        open_runs = [run_id for run_id in await self._store.open_runs() if run_id in ended or run_id in unconfirmed]
-        for start in range(0, len(open_runs), _CHUNK):
-            part = open_runs[start : start + _CHUNK]
-            for run_id, meta in zip(part, await self._store.metas(part), strict=True):
-                if isinstance(meta, RunMeta) and meta.status == "open":
-                    ended.pop(run_id, None)
-                    unconfirmed.pop(run_id, None)
-                    if self._pending_runs.recover([run_id]):
-                        words = "run %s continues: the store has lost its end, or has admitted it without an answer"
-                        _log.warning(words, run_id, extra={"run_id": run_id})
+        def is_wanted(run_id: str, meta: RunMeta) -> bool:
+            owner = meta.token.owner
+            is_its = shard_of(run_id, self._coordinators) == index or owner.startswith(its_own)
+            return is_its and (anybodys or not owner or self._is_of_this_cluster(owner))
+
+        adoption = await self._manager.adopt_orphans(is_wanted)
+        until = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
+        self._other_owners |= {owner: until for owner in adoption.live_owners if not self._is_of_this_cluster(owner)}
+        return adoption.adopted
 
     async def watch_others(self) -> None:
         """Loop: take over the runs of other coordinators whose leases have been gone for a while."""
@@ -145,7 +115,7 @@ class Failover:
                 continue
             try:
                 if turn % _ENDED_TURNS == 0:
-                    await self.resume_ended()
+                    await self._manager.resume_lost()
                 await self._follow_other_clusters()
             except StoreError as error:
                 _log.debug("the leases of other clusters cannot be checked now: %s", error)

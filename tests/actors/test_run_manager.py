@@ -1,4 +1,4 @@
-"""Pending runs: submissions that repeat, conflict or find it full; definitions that fail; stores that are away or rewound."""
+"""The run manager of a coordinator actor: repeated and conflicting submissions, failing definitions, unavailable and rewound stores."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 from agentraft_ray import Pipeline, Step
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.pending_runs import PendingRun
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster
@@ -48,6 +47,11 @@ def gated(name: str, gate: asyncio.Event) -> Step:
         return f"This is {name}."
 
     return Step(name, run)
+
+
+def is_watched(actor: Any, run_id: str) -> bool:
+    """Return True if the actor waits for another owner of the run."""
+    return getattr(actor.manager.pending.get(run_id), "watch", None) is not None
 
 
 # --- repeated and conflicting submissions -----------------------------------------------------------------------------------------
@@ -115,7 +119,7 @@ async def test_a_run_that_does_not_exist_cannot_be_followed(cluster: LocalCluste
     compiled = client.host([quick("a")])
     with pytest.raises(RunNotFound):
         await client.run(compiled, "nothing", None)
-    assert not cluster.actor(COORDINATOR).pending_runs.pending
+    assert not cluster.actor(COORDINATOR).manager.pending
 
 
 async def test_every_client_that_follows_a_run_hears_its_events_and_its_end(cluster: LocalCluster) -> None:
@@ -224,7 +228,7 @@ class UserProgram:
         self._client = client
         self._client_for = client.client_of
 
-    async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, sink: None, *, until_waiting: bool) -> Subscriber:
+    async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, hook: None, *, until_waiting: bool) -> Subscriber:
         return await self._client.submit(compiled, run_id, task, until_waiting=until_waiting)
 
 
@@ -290,7 +294,7 @@ async def test_a_pipeline_that_is_brought_while_the_log_of_its_run_is_read_is_no
         return found
 
     monkeypatch.setattr(actor.store, "document", slow)
-    await until(lambda: getattr(actor.pending_runs.pending.get("run"), "hosted", None), "its client brings the pipeline")
+    await until(lambda: getattr(actor.manager.pending.get("run"), "hosted", None), "its client brings the pipeline")
     looked.set()
     await client.decide("run", "approve", "ask")
     assert (await client.result(subscriber)).output == "This is ask."
@@ -368,7 +372,7 @@ async def test_runs_outlast_a_store_that_is_away_for_longer_than_is_waited(start
     await until(lambda: cluster.tally.count("b") == 5, "b")
     own_server.kill()
     gate.set()
-    await until(lambda: len(cluster.actor(COORDINATOR).pending_runs.pending) == 5, "the store's absence is noticed")
+    await until(lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5, "the store's absence is noticed")
     await asyncio.sleep(0.5)
     own_server.start()
     results = [await client.result(one) for one in followers]
@@ -387,7 +391,7 @@ async def test_runs_outlast_a_store_that_is_full_for_longer_than_is_waited(start
     with own_server.client() as server:
         server.config_set("maxmemory", 1)
         gate.set()
-        await until(lambda: len(cluster.actor(COORDINATOR).pending_runs.pending) == 5, "the store refuses their appends")
+        await until(lambda: len(cluster.actor(COORDINATOR).manager.pending) == 5, "the store refuses their appends")
         await asyncio.sleep(0.5)
         server.config_set("maxmemory", 0)
     results = [await client.result(one) for one in followers]
@@ -468,9 +472,9 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
     clients, gate = [await cluster.client() for cluster in clusters], asyncio.Event()
     compiled = clients[0].host([quick("ask", needs_approval=True), gated("work", gate)])
     await clients[0].run(compiled, "run", until_waiting=True)
-    await clients[0].decide("run", "approve", "ask", look=False)
+    await clients[0].decide("run", "approve", "ask")
     actor, followers = clusters[0].actor(COORDINATOR), list[Subscriber]()
-    fold = actor.pending_runs.logs.fold
+    fold = actor.manager.logs.fold
 
     async def slow(run_id: str, *note: object) -> object:
         monkeypatch.undo()
@@ -479,10 +483,10 @@ async def test_a_run_that_is_taken_while_its_log_is_read_stays_with_its_new_owne
         await until(lambda: clusters[0].tally.count("work"), "the new owner's work")
         return await fold(run_id, *note)
 
-    monkeypatch.setattr(actor.pending_runs.logs, "fold", slow)
+    monkeypatch.setattr(actor.manager.logs, "fold", slow)
     followers.append(await clients[0].submit(compiled, "run"))
-    actor.pending_runs.restart("run")
-    await until(lambda: "run" in actor.pending_runs.foreign or clusters[0].tally.count("work") > 1, "the first one goes on")
+    actor.manager.restart("run")
+    await until(lambda: is_watched(actor, "run") or clusters[0].tally.count("work") > 1, "the first one goes on")
     gate.set()
     for client, subscriber in zip(reversed(clients), followers, strict=True):
         assert (await client.result(subscriber)).success
@@ -596,7 +600,7 @@ async def test_what_arrives_while_a_coordinator_drains_is_not_begun(cluster: Loc
 
     monkeypatch.setattr(actor.store, "admit_many", held_up)
     submitting = [asyncio.create_task(client.submit(compiled, f"run{n}")) for n in range(3)]
-    await until(lambda: actor.pending_runs.admitting == 3, "the admission")
+    await until(lambda: len(actor.manager.admitting) == 3, "the admission")
     draining = asyncio.create_task(actor.shut_down())
     await until(lambda: actor.scheduler.is_draining, "it drains")
     answers.set()
@@ -632,6 +636,13 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
     await until(lambda: cluster.tally.count("a") == 2, "both run")
     actor = cluster.actor(COORDINATOR)
     read, foreign = (actor.scheduler.runs[one.run_id] for one in followers)
+    actor.scheduler.drop(foreign)
+    await actor.store.renew_lease("successor", 60.0)
+    while (taken := await actor.manager.logs.meta("foreign")).token.owner != "successor":
+        await actor.store.release_lease(actor.owner.id)
+        await actor.manager.logs.claim("foreign", "successor", taken, 0)
+    actor.manager._recover_again(foreign)
+    await until(lambda: is_watched(actor, "foreign"), "another owner works on it")
     meta = actor.store.meta
 
     async def slow(run_id: str, *note: object) -> object:
@@ -639,11 +650,7 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
         return await meta(run_id)
 
     monkeypatch.setattr(actor.store, "meta", slow)
-    actor.pending_runs.restart("read")  # its log is about to be read
-    actor.scheduler.drop(foreign)
-    actor.pending_runs.pending["foreign"] = actor.pending_runs.foreign["foreign"] = PendingRun(
-        "foreign", foreign.clients
-    )  # another one works on it
+    actor.manager.restart("read")  # its log is about to be read
     draining = asyncio.create_task(actor.shut_down())
     await asyncio.sleep(0.02)
     found.set()
@@ -718,7 +725,7 @@ async def test_a_run_that_is_taken_before_its_admission_is_answered_starts_nothi
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, actor, ran = await cluster.client(), cluster.actor(COORDINATOR), list[str]()
-    admit_many, logs = actor.store.admit_many, actor.pending_runs.logs
+    admit_many, logs = actor.store.admit_many, actor.manager.logs
 
     async def answered_late(admissions: Any) -> Any:
         answers = await admit_many(admissions)
@@ -736,5 +743,5 @@ async def test_a_run_that_is_taken_before_its_admission_is_answered_starts_nothi
 
     monkeypatch.setattr(actor.store, "admit_many", answered_late)
     await client.submit(client.host([Step("work", work)]), "run")
-    await until(lambda: "run" in actor.pending_runs.foreign, "it follows the run of the other owner")
+    await until(lambda: is_watched(actor, "run"), "it follows the run of the other owner")
     assert not ran
