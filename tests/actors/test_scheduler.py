@@ -302,7 +302,7 @@ def test_a_run_that_is_released_at_a_commit_has_used_no_attempt_for_its_next_ste
 def test_a_run_that_is_adopted_with_a_cancellation_announces_no_step() -> None:
     scheduler, live, workers = with_closed_breakers(Step("a", say))
     announced: list[str] = []
-    scheduler.on_event, live.machine.listening = lambda _, announce: announced.append(announce.type), True
+    scheduler.host.on_event, live.machine.listening = lambda _, announce: announced.append(announce.type), True
     scheduler.adopt(live, [cancel_command("ann")])
     store_all(scheduler)
     assert announced == ["command_taken", "run_failed"]
