@@ -476,12 +476,14 @@ class LongPollActor(ControlledActor):
         """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""
         return await self._in_time(runtime_threads.run(read))
 
-    async def _in_time(self, read: Awaitable[T]) -> T:
+    async def _in_time(self, read: Awaitable[T], records: int = 1) -> T:
+        """Await a read of this many records and their blobs. Raises StoreUnavailable if it takes too long."""
+        timeout_s = READ_S_MAX * (1 + records // 50)
         try:
-            async with asyncio.timeout(READ_S_MAX):
+            async with asyncio.timeout(timeout_s):
                 return await read
         except TimeoutError:
-            raise StoreUnavailable(f"the store has not answered this process for {READ_S_MAX:g} s") from None
+            raise StoreUnavailable(f"the store has not answered this process for {timeout_s:g} s") from None
 
 
 def _load_definition(definition: bytes) -> CompiledPipeline:

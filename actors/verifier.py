@@ -185,7 +185,7 @@ class VerifierActor(LongPollActor):
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
-        calls = await self._in_time(outputs.calls.trace(command.trace)) if command.trace else ()
+        calls = await self._in_time(outputs.calls.trace(command.trace), len(command.trace)) if command.trace else ()
         make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):

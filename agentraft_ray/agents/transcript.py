@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
-from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec
+from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.trace import TraceKind
 
 __all__ = ["Message", "ModelView", "Response", "Transcript", "text_of", "tool_trace"]
@@ -46,7 +46,9 @@ class Transcript:
 
     def model_trace(self, name: str, view: ModelView) -> TraceSpec:
         """Return the description of the run's next model call. Call this for replayed calls too."""
-        messages = [{"role": role, "content": text} for role, text in self._new_messages(view) if text]
+        messages: list[dict[str, str]] = []
+        with tolerating_errors(name):
+            messages = [{"role": role, "content": text} for role, text in self._new_messages(view) if text]
 
         def result(recorded: Any) -> dict[str, Any]:
             text, tool_calls = view.response(recorded)

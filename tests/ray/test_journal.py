@@ -11,6 +11,7 @@ import pytest
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.verifier import GroundingVerifier
 
 pytestmark = pytest.mark.ray
 
@@ -48,6 +49,22 @@ async def checkout(ctx: StepContext) -> str:
     return await payment
 
 
+def total_of(card: str, notes: str) -> int:
+    return 1250
+
+
+async def refund(ctx: StepContext) -> int:
+    return await ctx.once("refund", total_of, "4111", "")
+
+
+async def reply(ctx: StepContext) -> str:
+    total = await ctx.call(total_of, "4111", "long " * 20_000, verify=RulesVerifier())
+    await ctx.run(REFUND, Task("Refund"))
+    return f"We refunded {total if ctx.task.inputs['is_true'] else 77 + ctx.attempt} EUR."
+
+
+REFUND = Pipeline([refund], "journal-refund")
+REPLY = Pipeline([Step("reply", reply, verifier=GroundingVerifier(), max_retries=0)], "journal-reply")
 PURCHASE = Pipeline([buy], "journal-purchase")
 OFFICE = Pipeline([furnish], "journal-office")
 CHECKOUT = Pipeline([Step("checkout", checkout, timeout_s=600)], "journal-checkout")
@@ -72,3 +89,13 @@ async def test_effect_retries_in_place_and_outlives_a_timeout(cluster: Cluster, 
         result = await coordinator.run(Task("Pay", {"file": str(file)}))
     assert result.output == "receipt", result.error
     assert file.read_text().split() == ["step", "request", "request", "step"]
+
+
+async def test_trace_redaction_and_effects(cluster: Cluster) -> None:
+    coordinator = wrap(REPLY, verifier=RulesVerifier(), cluster=cluster, redact=lambda name, arguments: {**arguments, "card": "***"})
+    async with coordinator:
+        true = await coordinator.run(Task("Reply", {"is_true": True}))
+        [invented] = [result async for result in cluster.map(coordinator, [Task("Reply", {"is_true": False})])]
+    assert (true.status, invented.status) == ("succeeded", "failed")
+    for result in (true, invented):
+        assert [(one.step, one.arguments, one.result) for one in result.effects] == [("refund", {"card": "***", "notes": ""}, 1250)]

@@ -19,7 +19,7 @@ from agentraft_ray.protocol.records import CallDetails, CallRecorded, ErrorInfo
 from agentraft_ray.runtime.journal.bridges import Bridge
 from agentraft_ray.runtime.journal.execution import Backoff, Execution
 from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
-from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport, TraceSpec, encode_view
+from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport, TraceSpec, encode_view, tolerating_errors
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import AncestorOutputs, OutputType, PastType
 from agentraft_ray.runtime.sanitize import described, misfit_verdict, plain_text
@@ -250,7 +250,9 @@ class StepCall:
                 return
             text = report
         elif trace.result is not None:
-            shown = trace.result(output)
+            shown = None
+            with tolerating_errors(trace.name):
+                shown = trace.result(output)
             view, text = (None, shown.text or "error") if isinstance(shown, ErrorResult) else (encode_view(shown, outcome.data), "")
         self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
 

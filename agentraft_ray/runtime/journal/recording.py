@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import logging
@@ -28,6 +29,7 @@ __all__ = [
     "decode_view",
     "encode_view",
     "payload_of",
+    "tolerating_errors",
 ]
 
 _log = logging.getLogger("agentraft_ray")
@@ -115,6 +117,15 @@ class ArgumentEncoder:
                     excess -= sizes[key] - len(_encode(masked[key]))
             data = _encode(masked)
         return payload_of(data)
+
+
+@contextlib.contextmanager
+def tolerating_errors(name: str) -> Iterator[None]:
+    """Log and suppress an error in describing a call, such as an unknown message format. The call itself must not fail."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - providers and frameworks can add formats at any time
+        _log.warning("The trace of call %r is incomplete, because describing it raised %s.", name, type(error).__name__)
 
 
 def payload_of(data: bytes) -> Payload:

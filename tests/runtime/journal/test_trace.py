@@ -28,6 +28,8 @@ from agentraft_ray import (
 )
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.agents.agent_run import AgentRun
+from agentraft_ray.agents.transcript import ModelView
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
@@ -352,6 +354,17 @@ def test_view_does_not_store_the_text_of_its_result_again() -> None:
     assert payload is not None
     assert payload.size < 50
     assert decode_view(payload.data or b"", output) == view
+
+
+async def test_call_succeeds_if_its_adapter_cannot_describe_it(caplog: pytest.LogCaptureFixture) -> None:
+    async def step(ctx: StepContext) -> str:
+        view = ModelView([], (("user", message["text"]) for message in [{}]), lambda response: (response["text"], []))
+        return await AgentRun(ctx, "agent").next_turn().model("model", lambda: echo("done"), view)
+
+    verifier = Recording()
+    assert (await run_with_answers(coordinator_for(step, verifier=verifier))).output == "done"
+    assert [(call.arguments, call.result) for call in verifier.requests[0].calls] == [({"messages": []}, None)]
+    assert caplog.text.count("is incomplete") == 2
 
 
 async def test_verifier_of_a_call_sees_its_arguments_and_earlier_work() -> None:
