@@ -1,0 +1,1 @@
+"""The latency of approvals and cancellations among many live runs."""

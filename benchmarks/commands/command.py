@@ -1,0 +1,109 @@
+"""`python -m benchmarks commands`: the time until an approval or a cancellation takes effect among many live runs.
+
+Half of the runs are inside a slow step, and half wait for approval. The commands come from a separate `Client`, so they reach the owner of
+the runs only through the store. A command has taken effect when the end of its run is in the log.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RedisCheckpointStore, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.client import Client
+from agentraft_ray.extras import require_extra
+
+__all__ = ["main", "measure"]
+
+MAX_LATENCY_S = 1.0
+HOSTS = ("memory", "redis", "cluster")
+
+_SUBMIT_BATCH = 500
+_POLL_S = 0.002
+_SETTLE_S = 1.0
+
+
+async def work(ctx: StepContext) -> str:
+    """Return immediately, or after an hour if the goal is "slow"."""
+    if ctx.task.goal == "slow":
+        await asyncio.sleep(3600)
+    return "The work is done."
+
+
+pipeline = Pipeline([Step("work", work, needs_approval=True)], "commands")
+
+
+@asynccontextmanager
+async def _opened(host: str, directory: Path) -> AsyncIterator[tuple[Coordinator, Client]]:
+    if host == "cluster":
+        require_extra("python -m benchmarks commands --hosts cluster", "cluster")
+        from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - the other hosts do not need Ray
+
+        async with await asyncio.to_thread(lambda: Cluster.launch(directory=str(directory))) as cluster:
+            store = cluster.new_store()
+            async with wrap(f"{__name__}:pipeline", verifier=RulesVerifier(), cluster=cluster) as coordinator:
+                yield coordinator, Client(store, cluster.cipher)
+            await store.close()
+        return
+    local = InMemoryCheckpointStore() if host == "memory" else RedisCheckpointStore.embedded(directory)
+    async with wrap(pipeline, verifier=RulesVerifier(), store=local) as coordinator:
+        yield coordinator, Client(local)
+    await local.close()
+
+
+async def _start(coordinator: Coordinator, client: Client, slow: Sequence[str], waiting: Sequence[str]) -> None:
+    """Submit the runs, and wait until those that need approval are parked."""
+    for goal, run_ids in (("quick", waiting), ("slow", slow)):
+        for start in range(0, len(run_ids), _SUBMIT_BATCH):
+            await asyncio.gather(*(coordinator.submit(Task(goal, id=run_id)) for run_id in run_ids[start : start + _SUBMIT_BATCH]))
+    while True:
+        await asyncio.sleep(_SETTLE_S)
+        if all(isinstance(meta, RunMeta) and meta.status == "parked" for meta in await client.store.metas(waiting)):
+            return
+
+
+async def _latency(client: Client, run_id: str, send: Callable[[str], Awaitable[object]]) -> float:
+    started = time.perf_counter()
+    await send(run_id)
+    while not await client.has_ended(run_id):  # noqa: ASYNC110 - the log is the evidence
+        await asyncio.sleep(_POLL_S)
+    return time.perf_counter() - started
+
+
+async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
+    """Return the latencies in seconds of `samples` cancellations and approvals, spread evenly over `runs` live runs."""
+    slow, waiting = ([f"{kind}-{number}" for number in range(runs // 2)] for kind in ("slow", "waiting"))
+    stride = max(1, len(slow) // samples)
+    with tempfile.TemporaryDirectory() as directory:
+        async with _opened(host, Path(directory)) as (coordinator, client):
+            await _start(coordinator, client, slow, waiting)
+            return {
+                "cancel": [await _latency(client, run_id, client.cancel) for run_id in slow[::stride]],
+                "approve": [await _latency(client, run_id, lambda one: client.approve(one, "work")) for run_id in waiting[::stride]],
+            }
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Print the latencies. Return 1 if one exceeds `MAX_LATENCY_S`, otherwise 0."""
+    parser = argparse.ArgumentParser(prog="python -m benchmarks commands", description=__doc__)
+    parser.add_argument("--hosts", nargs="+", choices=HOSTS, default=list(HOSTS), help="where the runs execute (default: all)")
+    parser.add_argument("--runs", type=int, default=20_000, help="live runs (default: 20000)")
+    parser.add_argument("--samples", type=int, default=50, help="commands of each kind (default: 50)")
+    parser.add_argument("--quick", action="store_true", help="use 200 runs")
+    options = parser.parse_args(arguments)
+    runs, worst = 200 if options.quick else options.runs, 0.0
+    if runs < 2 or options.samples < 1:
+        parser.error("--runs must be at least 2, and --samples at least 1")
+    print(f"{'host':<10}{'live runs':>10}  {'command':<10}{'median ms':>10}{'max ms':>10}")
+    for host in options.hosts:
+        for command, seconds in asyncio.run(measure(host, runs, options.samples)).items():
+            print(f"{host:<10}{runs:>10,}  {command:<10}{statistics.median(seconds) * 1000:>10.1f}{max(seconds) * 1000:>10.1f}", flush=True)
+            worst = max(worst, *seconds)
+    return int(worst > MAX_LATENCY_S)
