@@ -114,7 +114,7 @@ class ClusterConnection:
         """See `ManagerConnection.follows`."""
         return run_id in self._followed
 
-    async def changed(self, run_id: str) -> None:
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
         """See `ManagerConnection.changed`. The owner of the run is notified through its queue."""
 
     def block_on(self, work: Coroutine[Any, Any, T]) -> T:

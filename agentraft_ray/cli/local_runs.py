@@ -4,31 +4,29 @@ Ctrl-C."""
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import signal
-import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import NamedTuple, Protocol, Self
+from typing import NamedTuple, Self
 
 from agentraft_ray.api import coordinator_of
+from agentraft_ray.client.batch import Batch
 from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster.progress import ProgressLine, Tally
 from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.stores import cipher_of, store_of
-from agentraft_ray.errors import AgentRaftError, StoreError
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.limits import Budget, Limits
+from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
 from agentraft_ray.runtime.compiled_pipeline import RunSettings
 
-__all__ = ["Batch", "LocalDriver", "RetryOptions", "refused"]
+__all__ = ["LocalDriver", "RetryOptions"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -90,14 +88,32 @@ class LocalDriver:
         """Whether it was interrupted."""
         return self._interrupt.is_set()
 
-    async def pause(self, seconds: float) -> None:
-        """Sleep, or return earlier at an interrupt."""
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._interrupt.wait(), seconds)
+    async def drive_all(
+        self, wanted: Sequence[Task | str], pipeline: str, verifier: str, max_concurrency: int, line: ProgressLine | None
+    ) -> list[RunResult]:
+        """`drive` many runs. Return their results in the order in which they end, with the runs that wait for a human last."""
+        tally, results = Tally(len(wanted)), []
 
-    async def undecided(self, run_ids: Sequence[str]) -> set[str]:
-        """The waiting runs among these that have no decision yet. Raises StoreError."""
-        return await undecided(self._store, run_ids)
+        def show() -> None:
+            if line is not None:
+                line(tally.progress(batch.running, len(batch.waiting)))
+
+        batch = Batch(
+            lambda what: self.drive(what, pipeline, verifier),
+            lambda run_ids: undecided(self._store, run_ids),
+            max_concurrency,
+            self._settings.limits.verifier_park_retry_s,
+            self._interrupt,
+            show,
+        )
+        async for result in batch.results(wanted):
+            results.append(result)
+            if not result.is_parked:
+                tally.note(result)
+                show()
+        if line is not None:
+            line.end(tally.progress(0, sum(result.is_parked for result in results)))
+        return results
 
     async def named(self, pipeline: str, verifier: str) -> Coordinator:
         """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
@@ -135,84 +151,3 @@ def _served() -> Iterator[PipelineReference]:
             yield load_reference(one.path, one.verifier, one.run_settings())
         except AgentRaftError as error:
             _log.warning("pipeline %s of [serve.pipelines] cannot be loaded: %s", name, error)
-
-
-_PAUSE_S_MIN = 0.5  # before a run resumes whose wait is over
-
-
-class Named(Protocol):
-    """Which pipeline drives the runs; "" where the store knows it."""
-
-    pipeline: str
-    verifier: str
-
-
-class Batch:
-    """Drives runs until each has ended or waits for a person; those that wait come last. Tasks are run, ids are resumed."""
-
-    def __init__(self, driving: LocalDriver, named: Named, max_concurrency: int, line: ProgressLine | None, total: int) -> None:
-        self._driving = driving
-        self._named = named
-        self._room = asyncio.Semaphore(max_concurrency)
-        self._line = line
-        self._tally = Tally(total)
-        self._busy = 0
-        self._ended: list[RunResult] = []
-        self._aside: list[RunResult] = []  # they wait for people
-
-    async def run(self, wanted: Sequence[Task | str]) -> list[RunResult]:
-        """The results, in the order in which runs end."""
-        while wanted:
-            await asyncio.gather(*map(self._one, wanted))
-            wanted = await self._decided()
-        if self._line is not None:
-            self._line.end(self._tally.progress(0, len(self._aside)))
-        return self._ended + self._aside
-
-    async def _one(self, what: Task | str) -> None:
-        async with self._room:
-            if self._driving.is_interrupted:
-                return
-            self._busy += 1
-            result = await self._drive(what)
-            self._busy -= 1
-        if result.is_parked:
-            self._aside.append(result)
-        else:
-            self._ended.append(result)
-            self._tally.note(result)
-        if self._line is not None:
-            self._line(self._tally.progress(self._busy, len(self._aside)))
-
-    async def _drive(self, what: Task | str) -> RunResult:
-        """Also past what a run waits for that passes by itself."""
-        while True:
-            try:
-                result = await self._driving.drive(what, self._named.pipeline, self._named.verifier)
-            except AgentRaftError as error:
-                return refused(what, error)
-            if not result.is_parked or needs_people(result.waits, result.resume_at):
-                return result
-            wait_s = Limits().verifier_park_retry_s if result.resume_at is None else result.resume_at - time.time()
-            await self._driving.pause(max(_PAUSE_S_MIN, wait_s))
-            if self._driving.is_interrupted:
-                return result
-            what = result.run_id
-
-    async def _decided(self) -> list[str]:
-        """Suspended runs that were decided meanwhile: they resume."""
-        if self._driving.is_interrupted or not self._aside:
-            return []
-        try:
-            waiting = await self._driving.undecided([result.run_id for result in self._aside])
-        except StoreError:  # the results are there all the same
-            return []
-        decided = [result.run_id for result in self._aside if result.run_id not in waiting]
-        self._aside = [result for result in self._aside if result.run_id in waiting]
-        return decided
-
-
-def refused(what: Task | str, error: AgentRaftError) -> RunResult:
-    """The result of one of several runs that could not start or resume: the others continue."""
-    kind, run_id = type(error).__name__, what.id if isinstance(what, Task) else what
-    return RunResult(run_id, success=False, status="failed", error=f"{kind}: {error}", error_kind=kind)

@@ -231,14 +231,14 @@ def _carried_out(work: _Work, wanted: Sequence[Task | str], line: ProgressLine |
 
 
 async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None) -> tuple[list[RunResult], bool]:
-    from agentraft_ray.cli.local_runs import Batch, LocalDriver  # noqa: PLC0415 - the runtime and the store's client
+    from agentraft_ray.cli.local_runs import LocalDriver  # noqa: PLC0415 - the runtime and the store's client
 
     async with LocalDriver(work.place, work.settings, work.hook) as driving:
         if work.pipeline:  # what is wrong with it is wrong for every run
             await driving.named(work.pipeline, work.verifier)
         if len(wanted) == 1:
             return [await driving.drive(wanted[0], work.pipeline, work.verifier, work.again)], driving.is_interrupted
-        results = await Batch(driving, work, work.max_concurrency, line, len(wanted)).run(wanted)
+        results = await driving.drive_all(wanted, work.pipeline, work.verifier, work.max_concurrency, line)
         return results, driving.is_interrupted
 
 
@@ -247,7 +247,7 @@ async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
 
 def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None) -> tuple[list[RunResult], bool]:
     from agentraft_ray.cli.cluster import find_here  # noqa: PLC0415
-    from agentraft_ray.cli.local_runs import refused  # noqa: PLC0415
+    from agentraft_ray.client.batch import refused  # noqa: PLC0415
 
     find_here(work.place, work.place.name)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray, only where it is asked for

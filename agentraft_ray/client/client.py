@@ -57,6 +57,7 @@ from agentraft_ray.runtime.commands import (
     asking_run,
     cancel_command,
     command_event,
+    end_children,
     end_unattended,
     is_undecided,
     open_question,
@@ -345,12 +346,15 @@ class Client:
         if not command_id or command_id not in state.commands:
             await push(self.logs, run_id, _named(command(state), command_id))
 
-    async def cancel(self, run_id: str, *, by: str = "", command_id: str = "", on_event: Callable[[Event], None] | None = None) -> bool:
+    async def cancel(
+        self, run_id: str, *, by: str = "", command_id: str = "", by_parent: bool = False, on_event: Callable[[Event], None] | None = None
+    ) -> bool:
         """Cancel a run. A finished run is unchanged, and a run that no coordinator is executing is ended by this call.
 
         Args:
             by: The name to record in the log.
             command_id: An id that makes the request safe to repeat.
+            by_parent: See `Coordinator.cancel`.
             on_event: Receives the events of a run that this call ends.
 
         Returns:
@@ -359,12 +363,16 @@ class Client:
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         if meta.status == "finished":
             return True
-        await push(self.logs, run_id, _named(cancel_command(by), command_id))
+        await push(self.logs, run_id, _named(cancel_command(by, by_parent=by_parent), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
         tell = None if on_event is None else lambda state, announce: on_event(event_of(run_id, state.plan, announce))
         async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
-            return await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s, tell=tell)
+            if not await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s, tell=tell):
+                return False
+            # The owner of a waiting run may have taken the command first. It only sends a command to each child run.
+            await end_children(self.logs, owner.id, (await self._current(run_id)).state, poll_s=self.limits.inbox_poll_s)
+        return True
 
     async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
         """Reopen a failed or cancelled run; see `Coordinator.retry`. It runs when it is resumed."""

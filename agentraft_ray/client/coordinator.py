@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
+from agentraft_ray.client.batch import Batch
 from agentraft_ray.client.client import Client
+from agentraft_ray.client.subscriptions import undecided
 from agentraft_ray.errors import InvalidConfig, RunExpired
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
@@ -51,8 +53,8 @@ class ManagerConnection(Protocol):
     def follows(self, run_id: str) -> bool:
         """Return True if a caller of this connection is waiting for the run."""
 
-    async def changed(self, run_id: str) -> None:
-        """Report that the client has just changed a run, which a manager in this process can take into account immediately."""
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
+        """Report that the client has just changed or created a run, so that a manager in this process reacts immediately."""
 
     def block_on(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine for a caller without an event loop."""
@@ -134,6 +136,31 @@ class Coordinator:
             work.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await work
+
+    async def map(self, tasks: Iterable[Task], *, max_concurrency: int = 64) -> AsyncIterator[RunResult]:
+        """Run many tasks, and yield their results in the order in which the runs end.
+
+        A task that cannot start gives a failed result. Transient failures, such as provider outages, are waited out. Runs that wait for a
+        human do not count towards `max_concurrency`. When nothing else is running, those that have been decided continue, and the others
+        are yielded as waiting results. Tasks with their own ids can be mapped again after a crash: finished runs are answered from their
+        logs, and the others resume.
+
+        Args:
+            tasks: The tasks. The next one is taken only when it can start.
+            max_concurrency: The maximum number of runs in progress.
+
+        Raises:
+            InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
+        """
+        batch = Batch(
+            lambda item: self.run(item) if isinstance(item, Task) else self.resume(item),
+            lambda run_ids: self.connection.call(undecided(self.client.store, run_ids)),
+            max_concurrency,
+            self.compiled.limits.verifier_park_retry_s,
+        )
+        async with contextlib.aclosing(batch.results(_checked(task) for task in tasks)) as results:
+            async for result in results:
+                yield result
 
     async def submit(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunHandle:
         """Start a run in the background, and return when it is stored. The arguments are those of `run`.
@@ -242,12 +269,17 @@ class Coordinator:
         await self.connection.call(self.client.answer(run_id, answer, question=question, by=by))
         await self.connection.changed(run_id)
 
-    async def cancel(self, run_id: str, *, by: str = "") -> None:
-        """Cancel a run of any pipeline. A finished run is unchanged."""
+    async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
+        """Cancel a run of any pipeline. A finished run is unchanged.
+
+        Args:
+            by: The name to record in the log.
+            by_parent: Whether this is a child run whose parent has ended. Such a run is retried automatically when its parent is.
+        """
         events: list[Event] = []
         is_followed = self.connection.follows(run_id)  # then the follower receives the events
         with contextlib.suppress(RunExpired):
-            await self.connection.call(self.client.cancel(run_id, by=by, on_event=events.append))
+            await self.connection.call(self.client.cancel(run_id, by=by, by_parent=by_parent, on_event=events.append))
         if self.on_event is not None and not is_followed:
             sink = EventSink(self.on_event)
             for event in events:
@@ -269,7 +301,7 @@ class Coordinator:
             RunIdConflict: `new_id` belongs to another run.
         """
         made = await self.connection.call(self.client.fork(run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys))
-        await self.connection.changed(made)
+        await self.connection.changed(made, created=True)
         return made
 
     async def close(self) -> None:
@@ -281,6 +313,11 @@ class Coordinator:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _checked(task: Task) -> Task:
+    run_id_of(task, None)
+    return task
 
 
 async def _take(events: AsyncIterator[Event], count: int) -> list[Event]:

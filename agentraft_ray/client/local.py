@@ -289,7 +289,7 @@ class LocalConnection:
         """See `ManagerConnection.follows`."""
         return any(state.host is not None and state.host.manager.holds(run_id) for state in self._loops.values())
 
-    async def changed(self, run_id: str) -> None:
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
         """See `ManagerConnection.changed`."""
         manager = await self.manager()
         with contextlib.suppress(StoreError):  # the change itself is stored
@@ -300,7 +300,7 @@ class LocalConnection:
             if meta.status == "open" and meta.token.owner == manager.owner.id:  # dropped after an error; the lease keeps others away
                 async with manager.owner as owner:
                     await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.limits.inbox_poll_s)
-            elif meta.status != "finished" and self._known.get(run_id) is None:
+            elif created and meta.status != "finished" and self._known.get(run_id) is None:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
     def block_on(self, work: Coroutine[Any, Any, T]) -> T:

@@ -27,7 +27,8 @@ def take_command(run: Run, command: CommandReceived) -> None:
         _take(run, command, False)
     elif command.kind == "cancel":
         _take(run, command, True)
-        run.finish("cancelled", ErrorInfo("RunCancelled", f"cancelled by {command.by or 'command'}"))
+        message = f"cancelled by {command.by or 'command'}"
+        run.finish("cancelled", ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}))
     elif command.kind == "answer":
         _take_answer(run, attempt, command)
     elif command.kind == "wake":

@@ -174,7 +174,10 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """A command: approve, deny, answer, wake or cancel. `output` and `lineage` bind an approval to what the approver saw."""
+    """A command: approve, deny, answer, wake or cancel. `output` and `lineage` bind an approval to what the approver saw.
+
+    `by_parent` marks the cancellation of a child run whose parent has ended.
+    """
 
     id: str
     kind: str
@@ -183,6 +186,7 @@ class CommandReceived(_Event, frozen=True):
     output: bytes = b""
     by: str = ""
     note: str = ""
+    by_parent: bool = False
 
 
 class Tick(_Event, frozen=True):

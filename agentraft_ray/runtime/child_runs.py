@@ -19,7 +19,6 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.plan import BudgetSpec
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.commands import BY_PARENT
 from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.outputs import output_types
 from agentraft_ray.taxonomy import FREE, Cost
@@ -51,7 +50,7 @@ class _Coordinator(Protocol):
 
     async def has_ended(self, run_id: str) -> bool: ...
 
-    async def cancel(self, run_id: str, *, by: str = "") -> None: ...
+    async def cancel(self, run_id: str, *, by_parent: bool = False) -> None: ...
 
     async def close(self) -> None: ...
 
@@ -157,7 +156,7 @@ async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: Bud
         except RunNotFound:
             result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
         else:
-            if result.status in ("failed", "cancelled") and (retries or (result.error or "").endswith(f"cancelled by {BY_PARENT}")):
+            if result.status in ("failed", "cancelled") and (retries or result.error_fields.get("by_parent")):
                 await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
             elif result.status not in ("running", "waiting"):
                 return result
@@ -174,7 +173,7 @@ async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run
         while not await _exists(coordinator, run_id) and not work.done():
             await asyncio.wait([work], timeout=_POLL_S)
         if await coordinator.has_ended(parent):
-            await coordinator.cancel(run_id, by=BY_PARENT)
+            await coordinator.cancel(run_id, by_parent=True)
     except AgentRaftError as error:
         _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})
 

@@ -28,7 +28,6 @@ from agentraft_ray.runtime.sanitize import plain_text
 from agentraft_ray.taxonomy import FREE
 
 __all__ = [
-    "BY_PARENT",
     "MAX_ANSWER_CHARS",
     "answer_command",
     "approval_command",
@@ -36,6 +35,7 @@ __all__ = [
     "cancel_children",
     "cancel_command",
     "command_event",
+    "end_children",
     "end_unattended",
     "is_undecided",
     "open_question",
@@ -49,9 +49,6 @@ _log = logging.getLogger("agentraft_ray")
 _TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
 MAX_ANSWER_CHARS = 100_000
 
-BY_PARENT = "its parent"
-"""The author of the command that cancels a child run when its parent ends."""
-
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str
@@ -60,6 +57,7 @@ class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
     output: bytes = b""
     by: str = ""
     note: str = ""
+    by_parent: bool = False
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
@@ -92,7 +90,7 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
         body = msgspec.msgpack.decode(cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body)
     except (msgspec.MsgspecError, ValueError, LogCorrupted):
         body = _Body("unreadable")
-    return CommandReceived(command.id, body.kind, body.step, body.lineage, body.output, body.by, body.note)
+    return CommandReceived(command.id, body.kind, body.step, body.lineage, body.output, body.by, body.note, body.by_parent)
 
 
 def approval_command(state: RunState, kind: str, step: str, by: str, note: str) -> Command:
@@ -172,9 +170,10 @@ def answer_command(state: RunState, answer: str, question: str, by: str, *, endo
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
-def cancel_command(by: str) -> Command:
-    """Cancel the run in any state."""
-    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(_Body("cancel", by=plain_text(by, _TEXT_CHARS_MAX))))
+def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
+    """Return the command that cancels a run in any state. `by_parent` marks the cancellation of a child run whose parent has ended."""
+    body = _Body("cancel", by="its parent" if by_parent else plain_text(by, _TEXT_CHARS_MAX), by_parent=by_parent)
+    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
 async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
@@ -185,7 +184,7 @@ async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
 
     async def cancel(run_id: str) -> None:
         try:
-            await push(logs, run_id, cancel_command(BY_PARENT), wakes_parent=False)
+            await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
         except (StoreUnavailable, StoreFull):
             raise
         except AgentRaftError as error:
@@ -223,6 +222,13 @@ async def end_unattended(
             await asyncio.sleep(poll_s)
 
 
+async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
+    """Let the child runs that no coordinator is executing take the cancellation from their parent. See `end_unattended`."""
+    for child in parent.children:
+        with contextlib.suppress(RunNotFound):  # it was about to be created
+            await end_unattended(logs, owner, child, poll_s=poll_s)
+
+
 async def _take_commands(
     logs: RunLogs, run_id: str, token: OwnerToken, poll_s: float, tell: Callable[[RunState, Announce], None] | None
 ) -> bool:
@@ -238,9 +244,7 @@ async def _take_commands(
         return True
     if state.finished is not None:
         await cancel_children(logs, state.children)
-        for child in state.children:
-            with contextlib.suppress(RunNotFound):  # it was to begin only now
-                await end_unattended(logs, token.owner, child, poll_s=poll_s)
+        await end_children(logs, token.owner, state, poll_s=poll_s)
     answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
     if answer.kind is not AnswerKind.APPENDED:
         return False

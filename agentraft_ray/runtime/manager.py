@@ -381,13 +381,12 @@ class RunManager(Generic[P]):
         run = self.runs.get(run_id)
         if run is not None:
             self.scheduler.drop(run)
-            run.hosted = hosted or run.hosted
-            self._recover_again(run)
+            self._recover_again(run, hosted=hosted)
 
-    def _recover_again(self, run: ManagedRun[P], rewound: str = "", *, passive: bool = False) -> None:
+    def _recover_again(self, run: ManagedRun[P], rewound: str = "", *, passive: bool = False, hosted: P | None = None) -> None:
         """Restore a run that the scheduler has dropped, for the same followers."""
         self._remember(run)  # an apparent new owner, or a store that was unavailable, may hide a loss of records
-        pending = PendingRun(run.run_id, run.followers, run.hosted, run.context, rewound, passive, is_released=run.is_draining)
+        pending = PendingRun(run.run_id, run.followers, hosted or run.hosted, run.context, rewound, passive, is_released=run.is_draining)
         pending.yields_until = asyncio.get_running_loop().time() + run.hosted.compiled.limits.verifier_park_retry_s
         self._add_pending(pending)
 
@@ -576,7 +575,9 @@ class RunManager(Generic[P]):
         for follower in list(pending.followers):
             follower.failed(run_id, error, None)
         if not pending.followers and not self._is_leaving(pending):
-            _log.warning("run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
+            # A passive search finds the runs of all pipelines that share the store.
+            is_foreign = pending.passive and isinstance(error, FingerprintMismatch) and "changed" not in error.fields
+            _log.log(logging.DEBUG if is_foreign else logging.WARNING, "run %s: cannot resume: %s", run_id, error, extra={"run_id": run_id})
 
     def _forget(self, pending: PendingRun[P]) -> None:
         del self.pending[pending.run_id]

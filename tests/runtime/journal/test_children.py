@@ -10,6 +10,7 @@ import weakref
 import pytest
 
 from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task
+from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.client import Client
 from tests.runtime.journal.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
 
@@ -73,6 +74,30 @@ async def test_cancelled_parent_cancels_and_retries_its_waiting_child() -> None:
         await coordinator.cancel(TASK.id)
         assert [row.outcome for row in store.table.runs.values()] == ["cancelled", "cancelled"]
         assert "Which desk?" in (await coordinator.retry(TASK.id)).waiting_for[0]
+
+
+async def test_cancellation_by_the_parent_is_a_field_and_not_a_name() -> None:
+    async with coordinator_for(buy) as coordinator:
+        for run_id, options in (("named", {"by": "its parent"}), ("marked", {"by_parent": True})):
+            await coordinator.run(TASK, run_id=run_id)
+            await coordinator.cancel(run_id, **options)
+        assert [(await coordinator.result(run_id)).error_fields.get("by_parent") for run_id in ("named", "marked")] == [None, True]
+
+
+async def test_waiting_child_ends_when_the_owner_of_its_parent_takes_the_cancellation() -> None:
+    class SlowPush(InMemoryCheckpointStore):
+        async def push_command(self, run_id: str, command: Command) -> bool:
+            is_pushed = await super().push_command(run_id, command)
+            if run_id == TASK.id:
+                await asyncio.wait_for(handle.result(), 60)
+            return is_pushed
+
+    store = SlowPush()
+    async with coordinator_for(furnish, store=store) as coordinator:
+        handle = await coordinator.submit(TASK)
+        await waiting_child(coordinator)
+        assert await Client(store).cancel(TASK.id)
+        assert [row.outcome for row in store.table.runs.values()] == ["cancelled", "cancelled"]
 
 
 async def test_default_answer_of_the_child_resumes_the_parent() -> None:

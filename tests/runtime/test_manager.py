@@ -1,0 +1,187 @@
+"""`RunManager` in one process: the command queue, other owners, and `Coordinator.map`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+from agentraft_ray import (
+    AgentRaftError,
+    Coordinator,
+    InMemoryCheckpointStore,
+    Limits,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
+from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.client import Client
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.runtime import command_queue
+from agentraft_ray.runtime.commands import cancel_command
+
+LIMITS = Limits(inbox_poll_s=0.002, drain_s=0.5)
+WAIT_S = 60
+
+
+async def work(ctx: StepContext) -> str:
+    if ctx.task.goal == "slow":
+        await asyncio.Event().wait()
+    return "The work is done."
+
+
+def coordinator_for(store: InMemoryCheckpointStore, step: Callable[..., Any] = work, *, needs_approval: bool = True) -> Coordinator:
+    return wrap(Pipeline([Step("work", step, needs_approval=needs_approval)]), store=store, verifier=RulesVerifier(), limits=LIMITS)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    while not condition():
+        await asyncio.sleep(0.001)
+
+
+@pytest.fixture
+def without_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave the queue as the only way by which an owner learns of a command."""
+    monkeypatch.setattr(command_queue, "_POLLS_PER_SWEEP", 10**6)
+
+
+class CountingStore(InMemoryCheckpointStore):
+    """Records the ids of the runs whose inboxes are read."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.read_ids: list[str] = []
+
+    async def inbox(self, run_id: str) -> list[Command]:
+        self.read_ids.append(run_id)
+        return await super().inbox(run_id)
+
+    async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        self.read_ids += run_ids
+        return await super().inboxes(run_ids)
+
+
+@pytest.mark.usefixtures("without_sweeps")
+async def test_cancellation_reads_only_the_inbox_of_its_run() -> None:
+    store = CountingStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
+        handles = [await coordinator.submit(Task("slow", id=f"r{number}")) for number in range(100)]
+        assert not await Client(store).cancel("r77")
+        assert (await handles[77].result()).status == "cancelled"
+        assert set(store.read_ids) == {"r77"}
+
+
+async def test_sweep_finds_a_command_whose_queue_entry_was_lost() -> None:
+    store = InMemoryCheckpointStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
+        handle = await coordinator.submit(Task("slow", id="r"))
+        store.table.push_command("r", cancel_command("ann"))
+        store.table.queues.clear()
+        assert (await handle.result()).status == "cancelled"
+
+
+@pytest.mark.usefixtures("without_sweeps")
+async def test_command_sent_before_the_admission_is_answered_is_taken() -> None:
+    class SlowAdmission(CountingStore):
+        async def admit_many(self, admissions: Any) -> Any:
+            answers = await super().admit_many(admissions)
+            if admissions[0].run_id == "r":
+                await self.push_command("r", cancel_command("ann"))
+                await self.push_command("other", cancel_command("ann"))
+                await until(lambda: "other" in self.read_ids)  # so the entry for "r" has been read too
+            return answers
+
+    async with asyncio.timeout(WAIT_S), coordinator_for(SlowAdmission()) as coordinator:
+        await coordinator.submit(Task("slow", id="other"))
+        assert (await coordinator.run(Task("slow", id="r"))).status == "cancelled"
+
+
+@pytest.mark.usefixtures("without_sweeps")
+async def test_command_queued_for_a_dead_owner_is_taken_at_the_next_claim() -> None:
+    store = InMemoryCheckpointStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
+        await coordinator.run(Task("quick", id="r"))
+        await Client(store).approve("r", "work")
+        assert not store.table.queues
+        assert (await coordinator_for(store).resume("r")).success
+
+
+@pytest.mark.usefixtures("without_sweeps")
+async def test_submitter_follows_a_waiting_run_that_another_owner_claims() -> None:
+    store = InMemoryCheckpointStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store) as first, coordinator_for(store) as second:
+        handle = await first.submit(Task("quick", id="r"))
+        manager = await first.connection.manager()
+        await until(lambda: manager.runs["r"].is_reported)
+        await second.submit(Task("slow", id="keeps-the-lease"))
+        assert (await second.resume("r")).is_parked
+        await until(lambda: "r" in manager.pending and manager.pending["r"].watch)
+        assert (await Client(store).audit("r")).owners == 2
+        await Client(store).approve("r", "work")  # queued for the second owner, which no longer holds the run
+        assert (await handle.result()).success
+
+
+async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
+    gate, calls = asyncio.Event(), list[str]()
+
+    async def gated(ctx: StepContext) -> str:
+        calls.append(ctx.run_id)
+        await gate.wait()
+        return "The work is done."
+
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), gated, needs_approval=False) as coordinator:
+        first, second = (asyncio.create_task(coordinator.run(Task("t", id="r"))) for _ in range(2))
+        manager = await coordinator.connection.manager()
+        await until(lambda: calls and len(manager.runs["r"].followers) == 2)
+        first.cancel()
+        await asyncio.wait([first])
+        gate.set()
+        assert (await second).success
+    assert calls == ["r"]
+
+
+async def test_coordinator_approves_only_the_reviewed_output() -> None:
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
+        await coordinator.run(Task("quick", id="r"))
+        _, digest = await coordinator.client.awaited("r", "work")
+        with pytest.raises(AgentRaftError, match="another output"):
+            await coordinator.approve("r", "work", digest="00" * 32)
+        await coordinator.handle("r").approve("work", digest=digest)
+        assert (await coordinator.handle("r").result()).success
+
+
+async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
+    active, most = set[str](), 0
+
+    async def count(ctx: StepContext) -> str:
+        nonlocal most
+        active.add(ctx.run_id)
+        most = max(most, len(active))
+        await until(lambda: most == 3)
+        active.remove(ctx.run_id)
+        return "The work is done."
+
+    tasks = (Task("t", id=run_id) for run_id in ("a", "b", "c", "not an id", "d", "e"))
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), count, needs_approval=False) as coordinator:
+        results = {result.run_id: result.error_kind async for result in coordinator.map(tasks, max_concurrency=3)}
+        with pytest.raises(InvalidConfig, match="needs a Task"):
+            await anext(coordinator.map(["a"]))
+    assert results == dict.fromkeys("abcde", "") | {"not an id": "InvalidConfig"}
+    assert most == 3
+
+
+async def test_map_continues_decided_runs_and_yields_waiting_runs_last() -> None:
+    async def approve_first(ctx: StepContext) -> str:
+        if ctx.run_id == "second":
+            await coordinator.approve("first", "work")
+        return "The work is done."
+
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), approve_first) as coordinator:
+        results = [result async for result in coordinator.map([Task("t", id="first"), Task("t", id="second")], max_concurrency=1)]
+    assert [(result.run_id, result.status) for result in results] == [("first", "succeeded"), ("second", "waiting")]
