@@ -10,7 +10,7 @@ from functools import partial
 
 import msgspec
 
-from agentraft_ray.actors.breaker.client import ClusterGuard
+from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LongPollActor, OpenStore, Request
 from agentraft_ray.actors.rpc import names

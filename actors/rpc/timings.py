@@ -11,13 +11,12 @@ __all__ = ["BreakerTimings", "Timings"]
 
 @dataclass(frozen=True, slots=True)
 class BreakerTimings:
-    """The intervals and time-outs of a coordinator."""
+    """The intervals and timeouts of a client of the breaker actor."""
 
-    report_s: float = 0.1  # successes are gathered for so long; a failure is reported at once
-    poll_s: float = 1.0  # how often the actor is asked for changes while a scope is open, or permits are in use
-    poll_half_open_s: float = 0.5  # the same once a cooldown is over: closed again is what parked runs wait for
-    retry_s: float = 1.0  # a run that meets a half-open scope comes back after 1 to 2 times this
-    max_report_outcomes: int = 20_000  # in one report; what is over waits for the next one
+    report_s: float = 0.1  # successes are batched for this long, and a cache in use is refreshed this often
+    max_age_s: float = 0.5  # an attempt waits for the actor if the cache is older
+    wait_s: float = 2.0  # the longest wait for one reply, after which the cache is used
+    retry_s: float = 1.0  # a run that finds a half-open scope retries after 1 to 2 times this
 
 
 @dataclass(frozen=True)

@@ -303,18 +303,9 @@ class ScopedBreakers:
             scope: (self.standing(scope, now_s), window.failures_by_run.total(), len(window.outcomes)) for scope, window in windows.items()
         }
 
-    def adopt(self, scope: str, standing: ScopeStatus, now_s: float) -> None:
-        """Apply the state of a scope from another host. A scope that was closed in that generation already keeps its window."""
-        self._generations = max(self._generations, standing.generation)
-        found = self._scopes.get(scope)
-        tripped_at_s = open_s = None
-        if standing.state is not BreakerState.CLOSED:
-            tripped_at_s, open_s = now_s, max(0.0, standing.retry_at_s - now_s) if standing.state is BreakerState.OPEN else 0.0
-        elif found is not None and found.generation == standing.generation and found.tripped_at_s is None:
-            return
-        if found is None:
-            self._make_room()
-        self._scopes[scope] = _Scope(standing.generation, tripped_at_s, open_s=open_s)
+    def changed_scopes(self) -> list[str]:
+        """Return the scopes that differ from an unknown one, which is closed in `first_generation`."""
+        return [scope for scope, found in list(self._scopes.items()) if found.generation != self._first_generation]
 
     def snapshot(self) -> dict[str, Any]:
         """All state as plain data (JSON or msgpack), for `restore`. The policy is not in it."""
@@ -447,7 +438,7 @@ def _scope_from_plain(plain: dict[str, Any]) -> _Scope:
     return _Scope(
         generation=plain["generation"],
         tripped_at_s=plain["tripped_at_s"],
-        open_s=plain.get("open_s"),  # releases before 0.2 wrote none
+        open_s=plain["open_s"],
         probe=None if plain["probe"] is None else msgspec.convert(plain["probe"], Permit),
         probes_lost=plain["probes_lost"],
         granted={permit.attempt_id: (permit, run_id) for permit, run_id in granted},

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from agentraft_ray.actors.breaker.actor import BreakerActor
-from agentraft_ray.actors.breaker.messages import BreakerSettings, ProbeRequest, ProbeRequests, Report, ScopeOutcomes, Settled
+from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.breaker import BreakerPolicy
@@ -70,12 +71,15 @@ class ActorPeer:
         self.is_cut_off = False
         self.lose_replies = 0
         self.calls: list[str] = []
+        self.may_reply = asyncio.Event()
+        self.may_reply.set()
 
     async def call(self, method: str, *args: Any) -> Any:
         self.calls.append(method)
         if self.is_cut_off:
             raise PeerLost("cut off", peer=self.name)
         reply = await getattr(self.cluster.actor, method)(*args)
+        await self.may_reply.wait()
         if self.lose_replies:
             self.lose_replies -= 1
             raise PeerLost("the reply was lost", peer=self.name)
@@ -85,27 +89,3 @@ class ActorPeer:
 def command(attempt: int | str, scope: str = SCOPE, owner: str = "owner") -> AcquirePermit:
     number = attempt if isinstance(attempt, int) else 0
     return AcquirePermit(Call(OwnerToken(1, owner), number), scope, f"{owner}/{attempt}")
-
-
-def report(
-    number: int,
-    *outcomes: tuple[str, str, bool],
-    client: str = "coordinator",
-    generation: int = 0,
-    scope: str = SCOPE,
-    policy: BreakerPolicy = POLICY,
-    settled: tuple[Settled, ...] = (),
-    watched: tuple[str, ...] = (),
-    incarnation: str = "",
-    version: int = 0,
-) -> bytes:
-    scopes = (ScopeOutcomes(scope, generation, outcomes),) if outcomes else ()
-    return encode(Report(client, number, encode(policy), incarnation, version, scopes, settled, watched))
-
-
-def asked(*attempts: str, scope: str = SCOPE) -> bytes:
-    return encode(ProbeRequests(encode(POLICY), tuple(ProbeRequest(scope, attempt, "owner", "run") for attempt in attempts)))
-
-
-def failures(count: int, prefix: str = "a") -> list[tuple[str, str, bool]]:
-    return [(f"{prefix}{n}", f"run{n}", True) for n in range(count)]

@@ -60,7 +60,7 @@ QUICK = Timings(
     ping_s=0.1,
     return_pauses_s=(0.005, 0.01, 0.02),
     rest_s=0.02,
-    breakers=BreakerTimings(report_s=0.01, poll_s=0.05, poll_half_open_s=0.02, retry_s=0.02),
+    breakers=BreakerTimings(report_s=0.01, max_age_s=0.05, retry_s=0.02),
 )
 LIMITS = Limits(lease_ttl_s=5.0, inbox_poll_s=0.02, store_wait_s=5.0, drain_s=2.0, verifier_park_retry_s=0.05, verifier_retry_delay_s=0.005)
 

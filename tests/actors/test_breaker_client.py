@@ -1,123 +1,255 @@
-"""The coordinator's tasks around its breakers, with a real breaker actor behind a peer that can be cut off."""
+"""The cache of breaker states in a coordinator, with a real breaker actor behind a connection that can fail."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Callable
+import itertools
+import random
+from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import pytest
 
+from agentraft_ray.actors.breaker import client
 from agentraft_ray.actors.breaker.client import ClusterBreakers
-from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.rpc.timings import BreakerTimings
-from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit
+from agentraft_ray.breaker import LocalPermit, Permit
 from agentraft_ray.protocol.messages import PermitDenied, PermitGranted
-from tests.actors.breaker_cluster import SCOPE, ActorPeer, Cluster, command
+from tests.actors.breaker_cluster import POLICY, SCOPE, ActorPeer, Cluster, command
+from tests.actors.local_cluster import until
 
-POLICY = BreakerPolicy(failure_threshold=3, runs_min=1, cooldown_s=0.2, probe_ttl_s=5.0)
-PACE = BreakerTimings(report_s=0.02, poll_s=0.05, poll_half_open_s=0.02, retry_s=0.05)
+TIMINGS = BreakerTimings(report_s=0.01, wait_s=600.0)
+Event = PermitGranted | PermitDenied
 
 
-class FakeCoordinator:
-    def __init__(self, cluster: Cluster, name: str) -> None:
-        self.name, self.attempts = name, 0
+class Coordinator:
+    """A client of the breaker actor, whose clock differs from the actor's by `skew_s`."""
+
+    def __init__(self, cluster: Cluster, name: str, skew_s: float = 0.0, timings: BreakerTimings = TIMINGS) -> None:
+        self.cluster, self.name, self.skew_s = cluster, name, skew_s
         self.peer = ActorPeer(cluster)
-        self.events: list[PermitGranted | PermitDenied] = []
-        self.breakers = ClusterBreakers(self.peer, POLICY, name, self.events.append, timings=PACE)
+        self.breakers = ClusterBreakers(self.peer, POLICY, name, self._answer, timings=timings, clock=self.now)
+        self.breakers.start()
+        self._numbers = itertools.count()
+        self._results: dict[int, asyncio.Future[Event]] = {}
 
-    def ask(self) -> PermitGranted | PermitDenied | None:
-        self.attempts += 1
-        return self.breakers.acquire(command(self.attempts, owner=self.name), f"run{self.attempts}", time.time())
+    def now(self) -> float:
+        return self.cluster.clock() + self.skew_s
 
-    def end(self, outcome: str, count: int = 1) -> None:
-        answers = [self.ask() for _ in range(count)]
-        for answer in answers:
-            assert isinstance(answer, PermitGranted)
-            self.breakers.settle(answer.permit, outcome, time.time())
+    def _answer(self, event: Event) -> None:
+        self._results.pop(event.call.number).set_result(event)
 
-    @property
-    def state(self) -> BreakerState:
-        return self.breakers.local.state(SCOPE, time.time())
+    def acquire(self, scope: str = SCOPE) -> asyncio.Future[Event]:
+        """Return a future, which is already done if the cache was used."""
+        number = next(self._numbers)
+        result = self._results[number] = asyncio.get_running_loop().create_future()
+        if (event := self.breakers.acquire(command(number, scope, self.name), f"run{number}", self.now())) is not None:
+            self._answer(event)
+        return result
+
+    async def permit(self) -> object:
+        event = await self.acquire()
+        assert isinstance(event, PermitGranted)
+        return event.permit
+
+    def settle(self, permit: object, outcome: str) -> None:
+        self.breakers.settle(permit, outcome, self.now())
+
+    async def run(self, outcome: str, count: int = 1) -> None:
+        for permit in [await self.permit() for _ in range(count)]:
+            self.settle(permit, outcome)
+
+    async def synced(self) -> None:
+        breakers = self.breakers
+        await until(lambda: not (breakers._sending or breakers._pending.has_events or breakers._wanted.is_set()), "all events are sent")
 
 
 @pytest.fixture
-def cluster() -> Cluster:
-    made = Cluster(BreakerSettings(write_every_s=0.02))
-    made.clock = time.time  # type: ignore[assignment]
-    made.restart()
-    return made
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+    monkeypatch.setattr(client, "_BACKOFF_S", (0.001,))
+    return Cluster()
 
 
 @pytest.fixture
-async def coordinators(cluster: Cluster) -> AsyncIterator[tuple[FakeCoordinator, FakeCoordinator]]:
-    made = FakeCoordinator(cluster, "one"), FakeCoordinator(cluster, "two")
-    for coordinator in made:
-        coordinator.breakers.start()
-    yield made
-    for coordinator in made:
-        await coordinator.breakers.close()
+async def one(cluster: Cluster) -> AsyncIterator[Coordinator]:
+    coordinator = Coordinator(cluster, "one")
+    yield coordinator
+    await coordinator.breakers.close()
 
 
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not holds():
-            await asyncio.sleep(0.005)
+@pytest.fixture
+async def two(cluster: Cluster) -> AsyncIterator[Coordinator]:
+    coordinator = Coordinator(cluster, "two", skew_s=5_000.0)
+    yield coordinator
+    await coordinator.breakers.close()
 
 
-async def test_a_scope_opens_in_both_coordinators_and_closes_in_both_after_one_probe(
-    coordinators: tuple[FakeCoordinator, FakeCoordinator],
-) -> None:
-    one, two = coordinators
-    one.end("failure", 2)
-    two.end("failure", 2)
-    await until(
-        lambda: one.ask() and one.state is two.state is not BreakerState.CLOSED
-    )  # an idle coordinator hears of it when it works again
-    await until(lambda: one.state is two.state is BreakerState.HALF_OPEN)
-    assert (one.ask(), two.ask()) == (None, None)
-    await until(lambda: one.events and two.events)
-    granted = [event.permit for event in one.events + two.events if isinstance(event, PermitGranted)]
-    assert len(granted) == 1
-    assert isinstance(granted[0], Permit)
-    (one if isinstance(one.events[0], PermitGranted) else two).breakers.settle(granted[0], "success", time.time())
-    await until(lambda: one.state is two.state is BreakerState.CLOSED)
-    one.end("success")
+async def half_open(coordinator: Coordinator) -> None:
+    await coordinator.run("failure", 3)
+    await coordinator.synced()
+    coordinator.cluster.clock.now_s += POLICY.cooldown_s
 
 
-async def test_a_lost_reply_makes_no_outcome_count_twice(coordinators: tuple[FakeCoordinator, FakeCoordinator]) -> None:
-    one, two = coordinators
+async def test_closed_scope_is_served_from_the_cache_and_reported_in_batches(cluster: Cluster, one: Coordinator) -> None:
+    for reported in (POLICY.window, POLICY.window + 1):  # once the scope is healthy, one success is enough
+        await one.run("success", 500)
+        await one.synced()
+        assert (await cluster.actor.stats())["outcomes"] == reported
+    assert len(one.peer.calls) == 3
+
+
+async def test_idle_client_sends_nothing(cluster: Cluster, one: Coordinator) -> None:
+    await half_open(one)
+    calls = len(one.peer.calls)
+    await asyncio.sleep(10 * TIMINGS.report_s)
+    assert len(one.peer.calls) == calls
+
+
+async def test_attempts_wait_for_the_actor_after_a_failure(one: Coordinator) -> None:
+    await one.run("failure", 3)
+    waiting = one.acquire()
+    assert not waiting.done()
+    assert isinstance(one.acquire("report/review").result(), PermitGranted)
+    denied = await waiting
+    assert denied == PermitDenied(denied.call, SCOPE, one.now() + POLICY.cooldown_s)
+    assert isinstance(one.acquire().result(), PermitDenied)
+
+
+async def test_reply_from_before_a_failure_does_not_validate_the_cache(one: Coordinator) -> None:
+    first, *others = [await one.permit() for _ in range(3)]
+    one.peer.may_reply.clear()
+    one.settle(first, "failure")
+    await until(lambda: len(one.peer.calls) == 2, "the first failure is sent")
+    assert not one.acquire().done()
+    for permit in others:
+        one.settle(permit, "failure")
+    late = one.acquire()
+    one.peer.may_reply.set()
+    assert isinstance(await late, PermitDenied)
+
+
+@pytest.mark.parametrize("idle_s", [TIMINGS.max_age_s, -500.0])
+async def test_failures_of_two_clients_open_the_scope_for_both(one: Coordinator, two: Coordinator, idle_s: float) -> None:
+    await one.run("failure", 2)
+    await one.synced()
+    await two.run("failure")
+    assert isinstance(await two.acquire(), PermitDenied)
+    one.skew_s += idle_s
+    denied = await one.acquire()
+    assert isinstance(denied, PermitDenied)
+    assert denied.retry_at == one.now() + POLICY.cooldown_s
+
+
+async def test_cache_in_use_is_refreshed_in_the_background(one: Coordinator, two: Coordinator) -> None:
+    await one.permit()
+    await two.run("failure", 3)
+    await two.synced()
+    one.skew_s += 2 * TIMINGS.report_s
+    assert isinstance(one.acquire().result(), PermitGranted)
+    await one.synced()
+    assert isinstance(one.acquire().result(), PermitDenied)
+
+
+@pytest.mark.parametrize(("outcome", "afterwards"), [("success", PermitGranted), ("failure", PermitDenied)])
+async def test_one_probe_decides_for_all_clients(one: Coordinator, two: Coordinator, outcome: str, afterwards: type) -> None:
+    await half_open(one)
+    probe, *denials = await asyncio.gather(*(coordinator.acquire() for coordinator in (one, two) for _ in range(20)))
+    assert isinstance(probe, PermitGranted)
+    assert probe.is_probe
+    assert all(isinstance(denied, PermitDenied) and denied.is_tried for denied in denials)
+    delays = {denied.retry_at - two.now() for denied in denials[19:]}
+    assert len(delays) == 20
+    assert all(1.0 <= delay_s <= 2.0 for delay_s in delays)
+    one.settle(probe.permit, outcome)
+    assert isinstance(await one.acquire(), afterwards)
+    two.skew_s += TIMINGS.retry_s
+    assert isinstance(await two.acquire(), afterwards)
+
+
+async def test_lost_replies_do_not_count_outcomes_twice(one: Coordinator) -> None:
+    await one.run("failure", 2)
     one.peer.lose_replies = 3
-    one.end("failure", 2)
-    await until(lambda: one.peer.lose_replies == 0)
-    await until(lambda: one.breakers.local.report_in_flight is None and not one.breakers.local.has_unreported)
-    two.end("success")
-    await until(lambda: not two.breakers.local.has_unreported)
-    assert one.state is BreakerState.CLOSED
+    await one.synced()
+    assert isinstance(await one.acquire(), PermitGranted)
 
 
-async def test_an_actor_that_is_away_delays_nobody_and_hears_everything_when_it_is_back(
-    cluster: Cluster, coordinators: tuple[FakeCoordinator, FakeCoordinator], caplog: pytest.LogCaptureFixture
-) -> None:
-    one, two = coordinators
-    await until(lambda: one.breakers.local._version == 0 and not one.breakers.local._is_urgent)
+async def test_probe_with_a_lost_reply_is_released(one: Coordinator, two: Coordinator) -> None:
+    await half_open(one)
+    one.peer.lose_replies = 1
+    assert isinstance(await one.acquire(), PermitDenied)
+    await one.synced()
+    assert isinstance(await two.permit(), Permit)
+
+
+async def test_scope_opens_only_when_the_actor_is_back(cluster: Cluster, one: Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    await one.permit()
     one.peer.is_cut_off = True
-    one.end("failure", 3)
-    assert one.state is not BreakerState.CLOSED
-    await until(lambda: one.state is BreakerState.HALF_OPEN)
-    assert one.ask() is None
-    assert two.state is BreakerState.CLOSED
+    await one.run("failure", 3)
+    await one.run("failure", 10 * POLICY.window)
+    assert isinstance(one.acquire().result(), PermitGranted)
+    assert len(one.breakers._pending.outcomes[SCOPE]) == 4 * POLICY.window
     cluster.restart()
     one.peer.is_cut_off = False
-    await until(lambda: one.events)
-    await until(lambda: two.ask() is None or two.state is not BreakerState.CLOSED)
-    assert sum("cannot be reached" in record.message for record in caplog.records) == 1
+    await one.synced()
+    assert isinstance(await one.acquire(), PermitDenied)
+    assert caplog.text.count("The breaker actor is unavailable") == 1
 
 
-async def test_closing_tells_the_last_outcomes(cluster: Cluster) -> None:
-    coordinator = FakeCoordinator(cluster, "one")
-    coordinator.breakers.start()
-    coordinator.end("failure", 2)
-    coordinator.end("success")
+async def test_open_scope_stays_open_while_the_actor_is_unavailable(one: Coordinator) -> None:
+    await half_open(one)
+    one.peer.is_cut_off = True
+    assert [type(await one.acquire()) for _ in range(2)] == [PermitDenied, PermitDenied]
+    one.peer.is_cut_off = False
+
+
+async def test_attempts_continue_if_the_actor_hangs(cluster: Cluster) -> None:
+    coordinator = Coordinator(cluster, "one", timings=replace(TIMINGS, wait_s=0.01))
+    coordinator.peer.may_reply.clear()
+    assert isinstance(await coordinator.permit(), LocalPermit)
+    assert coordinator.acquire().done()
+    coordinator.peer.may_reply.set()
     await coordinator.breakers.close()
+
+
+async def test_pause_applies_here_without_the_actor_and_later_everywhere(cluster: Cluster, one: Coordinator, two: Coordinator) -> None:
+    one.peer.is_cut_off = True
+    one.breakers.shut(SCOPE, 3600.0)
+    assert isinstance(await one.acquire(), PermitDenied)
+    cluster.clock.now_s += 600.0
+    one.peer.is_cut_off = False
+    await one.synced()
+    for coordinator in (one, two):
+        denied = await coordinator.acquire()
+        assert isinstance(denied, PermitDenied)
+        assert denied.retry_at == coordinator.now() + 3000.0
+    cluster.clock.now_s += 3000.0
+    assert isinstance(await two.permit(), Permit)
+
+
+async def test_close_sends_the_last_outcomes(cluster: Cluster, one: Coordinator) -> None:
+    await one.run("success", 3)
+    await one.breakers.close()
     assert (await cluster.actor.stats())["outcomes"] == 3
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_never_two_probes_despite_restarts_and_lost_replies(cluster: Cluster, one: Coordinator, two: Coordinator, seed: int) -> None:
+    chance, probes, granted = random.Random(seed), list[tuple[Coordinator, Permit]](), 0
+    await half_open(one)
+    for _ in range(150):
+        coordinator = chance.choice([one, two])
+        coordinator.peer.lose_replies = int(chance.random() < 0.1)
+        if chance.random() < 0.1:
+            cluster.restart()
+        event = await coordinator.acquire()
+        if isinstance(event, PermitGranted):
+            probes.append((coordinator, event.permit))
+            granted += 1
+        probes = [held for held in probes if cluster.clock() < held[1].expires_at_s]
+        assert len(probes) <= 1
+        if probes and chance.random() < 0.2:
+            holder, permit = probes.pop()
+            holder.settle(permit, chance.choice(["failure", "released"]))
+        cluster.clock.now_s += chance.choice([0.0, 1.0, 5.0])
+        await asyncio.sleep(0.001)
+    assert granted

@@ -20,7 +20,6 @@ from agentraft_ray.breaker import (
     Permit,
     RetryPolicy,
     ScopedBreakers,
-    ScopeStatus,
 )
 from agentraft_ray.errors import CircuitBreakerOpen, InvalidConfig
 
@@ -420,24 +419,6 @@ def test_what_began_before_a_scope_was_forgotten_does_not_count_in_its_next_life
     assert breakers.standing(SCOPE, 0.0).generation > before.generation
 
 
-def test_another_hosts_word_replaces_what_was_known_and_keeps_a_window_that_continues() -> None:
-    here, there = (ScopedBreakers(BreakerPolicy(failure_threshold=3, runs_min=1)) for _ in range(2))
-    observe(here, 0, "a", "r", True)
-    here.adopt(SCOPE, there.standing(SCOPE, 1000.0), 1000.0)
-    observe(here, 0, "b", "r", True)
-    assert observe(here, 0, "c", "r", True) is OPEN
-    for name in "abc":
-        observe(there, 0, name, "r", True)
-    there.settle(there.acquire(SCOPE, "p", "o", "r", 1030.0), "success", 1030.0)  # type: ignore[arg-type]
-    closed = there.standing(SCOPE, 1030.0)
-    here.adopt(SCOPE, closed, 1030.0)
-    assert here.standing(SCOPE, 1030.0) == closed
-    for host in (here, there):
-        assert [observe(host, closed.generation, name, "r", True, 1031.0) for name in "xyz"] == [None, None, OPEN]
-    here.adopt(SCOPE, ScopeStatus(90, OPEN, 1051.0), 1031.0)
-    assert here.acquire(SCOPE, "q", "o", "r", 1031.0) == Denied(SCOPE, 1051.0)
-
-
 def test_a_host_that_found_its_snapshot_late_keeps_what_has_opened_since_and_uses_no_generation_twice() -> None:
     policy = BreakerPolicy(failure_threshold=1, runs_min=1)
     earlier, later = ScopedBreakers(policy), ScopedBreakers(policy, after_generation=1_000)
@@ -581,10 +562,6 @@ def test_the_longer_word_about_a_scope_holds_and_survives_a_snapshot() -> None:
     assert restored.standing(SCOPE, 2.0).retry_at_s == 600.0
     breakers.shut(SCOPE, 900.0, 2.0)
     assert breakers.standing(SCOPE, 2.0).retry_at_s == 902.0
-    other = ScopedBreakers(BreakerPolicy(cooldown_s=30.0))
-    other.adopt(SCOPE, breakers.standing(SCOPE, 2.0), 2.0)
-    assert other.state(SCOPE, 901.0) is OPEN
-    assert other.state(SCOPE, 903.0) is HALF_OPEN
 
 
 def test_a_clock_that_goes_back_does_not_keep_a_scope_shut_for_longer_than_was_said() -> None:
