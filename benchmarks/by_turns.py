@@ -82,9 +82,10 @@ def pairs_by_turns(
     The module takes `request` as JSON in its only argument and answers as `serve_turns` does. Raises RuntimeError when one ends early.
     """
     with ExitStack() as stack:
-        sides = [stack.enter_context(_side(checkout, module, request)) for checkout in checkouts]
-        for side in sides:
-            _line(side)
+        sides = []
+        for checkout in checkouts:  # two Ray sessions that start concurrently can time out on a small machine
+            sides.append(stack.enter_context(_side(checkout, module, request)))
+            _line(sides[-1])
         pairs = []
         for number in range(repetitions):
             found = {}

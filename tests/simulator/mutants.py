@@ -403,8 +403,8 @@ def judges_its_own_repeat(judge: Any) -> Any:
 
 
 def takes_opinions_for_facts(rejected_before: Any) -> Any:
-    def before(self: RunState, step: int, output: bytes) -> Any:
-        return tuple(msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, step, output))
+    def before(self: RunState, *args: Any) -> Any:
+        return tuple(msgspec.structs.replace(one, is_fact=True) for one in rejected_before(self, *args))
 
     return before
 
