@@ -334,8 +334,7 @@ class LongPollActor(ControlledActor):
 
     async def _poll(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
         """Take requests in, and return the replies that are ready, once there are any. Those of an old message are handed back."""
-        if self._work_loop is None:
-            self.at_work()
+        self.at_work()
         client_queue = self._server.of(client)
         is_old = client_queue.is_old(session, sent_at, good_for_s)
         accepts = self._accepts()

@@ -35,8 +35,6 @@ from agentraft_ray.limits import Limits
 
 __all__ = ["InMemoryCheckpointStore", "LogTable", "RunRow", "inbox_full"]
 
-_APPENDED = AnswerKind.APPENDED
-
 
 @dataclass(slots=True)
 class RunRow:
@@ -110,12 +108,12 @@ class LogTable:
         if row is None:
             return self._answer_without_log(entry)
         if self.is_duplicate(row, entry):
-            return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
         refusal = self.refusal(row, entry)
         if refusal is not None:
             return Answer(refusal, row.token, len(row.records), row.head)
         self._write(row, entry)
-        return Answer(_APPENDED, row.token, len(row.records), row.head)
+        return Answer(AnswerKind.APPENDED, row.token, len(row.records), row.head)
 
     def is_duplicate(self, row: RunRow, entry: AppendEntry) -> bool:
         """Whether this very append is in the log already; one of an earlier owner does not matter, since that owner is fenced."""
@@ -175,7 +173,7 @@ class LogTable:
         if stone is None:
             return Answer(AnswerKind.MISSING, NO_OWNER, 0, GENESIS)
         if stone.token == entry.token and stone.last_append == entry.append_id:
-            return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+            return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
         expected = entry.token if entry.claim is None else entry.claim
         kind = AnswerKind.FINISHED if stone.token == expected else AnswerKind.FENCED
         return Answer(kind, stone.token, 0, stone.head)

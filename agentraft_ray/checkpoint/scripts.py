@@ -530,7 +530,6 @@ class Keys:
 
 _NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
 _STATUS = {"open": 1, "parked": 2, "finished": 3}
-_APPENDED = AnswerKind.APPENDED
 
 
 def _packed(token: OwnerToken) -> bytes:
@@ -570,7 +569,7 @@ def admit_item(new: NewRun, nonce: bytes) -> bytes:
 def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
     """What the script's `reply` says about an append."""
     if reply == 1:
-        return Answer(_APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+        return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
     if isinstance(reply, Exception):
         return as_store_error(reply)
     word = reply[0]
