@@ -534,7 +534,7 @@ class ClusterClient:
 
     def _client_for(self, run_id: str) -> CoordinatorClient:
         clients = self._coordinator_clients
-        return clients[0] if len(clients) == 1 else clients[names.shard_of(run_id, len(clients))]
+        return clients[names.shard_of(run_id, len(clients))]
 
     def new_store(self) -> ClusterStore:
         """A store object for another event loop; the caller opens and closes it there."""
