@@ -13,6 +13,7 @@ from agentraft_ray.taxonomy import CORRECTION_HINTS, ErrorType, VerificationResu
 
 __all__ = [
     "CORRECTION_HINTS",
+    "ActionBlocked",
     "AgentRaftError",
     "ApprovalDenied",
     "BudgetExhausted",
@@ -138,6 +139,16 @@ class CallFailed(AgentRaftError):
 
 class CallRejected(CallFailed):
     """The verifier of a call does not pass what it returned. Fields: call, error_type (its class, as text), hint (for the next try)."""
+
+
+class ActionBlocked(CallFailed):
+    """A guard blocked an effect, or a human refused it. The effect has not run, so it may be requested again with other arguments.
+
+    Attributes:
+        call: The name of the tool.
+        rule: The name of the first rule that did not pass.
+        hint: The reasons of all such rules.
+    """
 
 
 # --- how a run can end badly (raised by run_or_raise only) -----------------------------------------------------------------

@@ -43,6 +43,7 @@ class EventType(str, Enum):
     COMMAND_TAKEN = "command_taken"
     STEP_WAITING = "step_waiting"
     STEP_CALL = "step_call"
+    ACTION_BLOCKED = "action_blocked"
 
 
 @dataclass(frozen=True, slots=True)

@@ -111,6 +111,7 @@ class Limits:
     idempotency_ttl_s: int = 30 * 24 * 3600  # their tombstones stay this long
     max_result_steps: int = 10_000  # a result holds the steps of a pipeline up to this length, beyond it reads them from the log
     max_step_calls: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
+    max_step_blocks: int = 10  # blocked or refused calls of one step, over all its attempts; the next one fails the step
     replay_idle_s: float = 2.0  # how long a replay waits for the step to request the next recorded call before skipping it
     outage_retry_s: float = 60.0  # how long a call retries an unavailable service in place before its step is suspended
     max_step_threads: int = 4_096  # concurrent sync steps of a pipeline in each process or worker; a hanging step keeps its slot

@@ -21,6 +21,9 @@ from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 
+if TYPE_CHECKING:
+    from agentraft_ray.guard import Guard
+
 __all__ = ["Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "Vote", "step"]
 
 T = TypeVar("T")
@@ -103,7 +106,9 @@ class Journal(Protocol):
         on_outage: str,
     ) -> Any: ...
 
-    def once(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool) -> Any: ...
+    def once(
+        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: Guard | None
+    ) -> Any: ...
 
     def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any: ...
 
@@ -307,11 +312,25 @@ class StepContext(_BaseContext):
 
     @overload
     def once(
-        self, name: str, fn: Callable[[*Ts], Awaitable[T]], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+        self,
+        name: str,
+        fn: Callable[[*Ts], Awaitable[T]],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[False] = False,
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
-        self, name: str, fn: Callable[[*Ts], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+        self,
+        name: str,
+        fn: Callable[[*Ts], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[False] = False,
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -322,18 +341,40 @@ class StepContext(_BaseContext):
         *args: *Ts,
         kwargs: None = None,
         keyed: Literal[True],
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
-        self, name: str, fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[True]
+        self,
+        name: str,
+        fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T],
+        /,
+        *args: *Ts,
+        kwargs: None = None,
+        keyed: Literal[True],
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
-        self, name: str, fn: Callable[..., Awaitable[T]], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+        self,
+        name: str,
+        fn: Callable[..., Awaitable[T]],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        keyed: bool = False,
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
-        self, name: str, fn: Callable[..., T], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+        self,
+        name: str,
+        fn: Callable[..., T],
+        /,
+        *args: object,
+        kwargs: Mapping[str, object],
+        keyed: bool = False,
+        guard: Guard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     def once(  # type: ignore[misc]
         self,
@@ -343,6 +384,7 @@ class StepContext(_BaseContext):
         *args: Any,
         kwargs: Mapping[str, object] | None = None,
         keyed: bool = False,
+        guard: Guard | None = None,
         **unknown: Never,
     ) -> Any:
         """Perform an effect, such as a payment, once in the run. Later requests for it return the recorded outcome.
@@ -356,12 +398,14 @@ class StepContext(_BaseContext):
             *args: The positional arguments for `fn`.
             kwargs: The keyword arguments for `fn`. If they are given, type checkers do not check any argument of `fn`.
             keyed: Whether to pass `idempotency_key=` to `fn`, which must send it to a service that deduplicates requests.
+            guard: A guard whose rules must pass first. It must list `fn` or `name` among its effects.
 
         Returns:
             The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the result is None**, although the
             static type does not include None. Declare `fn` as returning `T | None` to make your type checker enforce that case.
 
         Raises:
+            ActionBlocked: The guard blocked the effect. The name may be used again with other arguments.
             CallFailed: `fn` raised an exception, or the name was already used with other arguments. An unkeyed effect that has failed
                 raises the same error in later attempts.
             InvalidPipeline: The step votes.
@@ -369,8 +413,11 @@ class StepContext(_BaseContext):
         """
         _reject_keywords("once", unknown)
         if self.host is None:
-            return _by_hand(partial(fn, **kwargs or {}, **{"idempotency_key": self.idempotency_key} if keyed else {}), args)
-        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed)
+            keywords = {**(kwargs or {}), **({"idempotency_key": self.idempotency_key} if keyed else {})}
+            if guard is not None:
+                return _by_hand(guard.run_unrecorded, (name, fn, args, keywords, self.task))
+            return _by_hand(partial(fn, **keywords), args)
+        return self.host.journal.once(name, fn, args, kwargs or {}, keyed=keyed, guard=guard)
 
     @overload
     def ask(
@@ -531,10 +578,26 @@ if TYPE_CHECKING:
 
         @overload
         def once(
-            self, name: str, fn: Callable[[*Ts], Awaitable[T]], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False
+            self,
+            name: str,
+            fn: Callable[[*Ts], Awaitable[T]],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            keyed: Literal[False] = False,
+            guard: Guard | None = None,
         ) -> T: ...
         @overload
-        def once(self, name: str, fn: Callable[[*Ts], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[False] = False) -> T: ...
+        def once(
+            self,
+            name: str,
+            fn: Callable[[*Ts], T],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            keyed: Literal[False] = False,
+            guard: Guard | None = None,
+        ) -> T: ...
         @overload
         def once(
             self,
@@ -544,17 +607,41 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[True],
+            guard: Guard | None = None,
         ) -> T: ...
         @overload
         def once(
-            self, name: str, fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T], /, *args: *Ts, kwargs: None = None, keyed: Literal[True]
+            self,
+            name: str,
+            fn: _Keyed[*Ts, T] | Callable[[*Ts, str], T],
+            /,
+            *args: *Ts,
+            kwargs: None = None,
+            keyed: Literal[True],
+            guard: Guard | None = None,
         ) -> T: ...
         @overload
         def once(
-            self, name: str, fn: Callable[..., Awaitable[T]], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False
+            self,
+            name: str,
+            fn: Callable[..., Awaitable[T]],
+            /,
+            *args: object,
+            kwargs: Mapping[str, object],
+            keyed: bool = False,
+            guard: Guard | None = None,
         ) -> T: ...
         @overload
-        def once(self, name: str, fn: Callable[..., T], /, *args: object, kwargs: Mapping[str, object], keyed: bool = False) -> T: ...
+        def once(
+            self,
+            name: str,
+            fn: Callable[..., T],
+            /,
+            *args: object,
+            kwargs: Mapping[str, object],
+            keyed: bool = False,
+            guard: Guard | None = None,
+        ) -> T: ...
         def once(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
 
         @overload

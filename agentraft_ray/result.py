@@ -16,7 +16,7 @@ from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
 from agentraft_ray.protocol.state import REOPENED, RunState
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
-from agentraft_ray.trace import Action
+from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
     "Commits",
@@ -126,7 +126,8 @@ class RunResult:
     unknown; a submitted run then resumes by itself.
 
     `effects` lists the effects that the run and its child runs have started, whatever the status of the run. An effect with the status
-    "unknown" may have happened. `is_generated` is set if a step has made a model call.
+    "unknown" may have happened. `blocked` lists their calls that a guard blocked or a human refused, and those that a guard in shadow
+    mode would have blocked. `is_generated` is set if a step has made a model call.
     """
 
     task_id: str
@@ -145,6 +146,7 @@ class RunResult:
     error_fields: dict[str, Any] = field(default_factory=dict)
     resume_at: float | None = None
     effects: tuple[Action, ...] = ()
+    blocked: tuple[BlockedAction, ...] = ()
     is_generated: bool = field(default=False, repr=False)
 
     @property
@@ -208,6 +210,7 @@ class RunResult:
             "waiting_for": list(self.waiting_for),
             "resume_at": self.resume_at,
             "effects": [json_value(effect.to_dict()) for effect in self.effects],
+            "blocked": [json_value(call.to_dict()) for call in self.blocked],
             "steps": [step.to_dict() for step in self.steps],
             "verified": f"{self.verified_count}/{self.steps_total}",
             "reliability": round(self.reliability, 4),
@@ -295,8 +298,9 @@ def result_with(state: RunState, outputs: ReadableOutputs, commits: Commits, sta
 
 
 def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
-    """Set the effects of a result. The error of a failed or cancelled run then mentions those that may have happened."""
-    result.effects = tuple(actions)
+    """Set the effects and blocked calls of a result. The error of a failed or cancelled run then mentions the effects that stand."""
+    result.effects = tuple(action for action in actions if not isinstance(action, BlockedAction))
+    result.blocked = tuple(action for action in actions if isinstance(action, BlockedAction))
     standing = [effect.name for effect in result.effects if effect.status != "failed"]
     if standing and result.status in ("failed", "cancelled"):
         names = ", ".join(map(repr, standing[:_MAX_NAMED_EFFECTS]))

@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args
 
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Action", "CallStatus", "Redact", "TraceKind", "TracedCall"]
+__all__ = ["Action", "BlockedAction", "CallStatus", "Redact", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 CallStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
@@ -108,3 +108,18 @@ class Action(TracedCall):
 
     run_id: str
     step: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BlockedAction(Action):
+    """A call that a guard blocked (the status is "blocked") or a human refused ("refused").
+
+    Attributes:
+        rule: The name of the first rule that did not pass, or "" for an approval that the agent's framework requested.
+        hint: The reasons of all rules that did not pass.
+        is_shadow: Whether the guard was in shadow mode, so that the call ran anyway.
+    """
+
+    rule: str
+    hint: str
+    is_shadow: bool = False

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -33,7 +33,7 @@ class AgentFailed(Exception):
     """An error that a model reported in its response."""
 
 
-def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CONFIG) -> StepFunction:
+def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CONFIG, *, guard: None = None) -> StepFunction:
     """Create a whole-agent step from a Google ADK agent: ``Step("research", adk(agent))``.
 
     Model and tool calls are not recorded: after an interruption the whole agent runs again in a new session. Tools can protect their
@@ -47,10 +47,12 @@ def adk(agent: BaseAgent, prompt: Prompt = prompt_parts, config: RunConfig = _CO
         agent: The root agent.
         prompt: Builds the user's message from the step context: a string, or a list of strings, `File`s and ADK parts.
         config: ADK's run configuration. The default allows 50 model calls per attempt.
+        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
 
     Returns:
         A step function. Its output is the last response: an instance of the agent's `output_schema` model, or else the text.
     """
+    reject_guard(guard, "adk")
     schema = getattr(agent, "output_schema", None)
     model = schema if isinstance(schema, type) and issubclass(schema, BaseModel) else None
 

@@ -16,29 +16,42 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol, TypeVar
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
-from agentraft_ray.agents.transcript import ModelView, Transcript, tool_trace
+from agentraft_ray.agents.transcript import ModelView, Transcript, by_name, tool_trace
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
+from agentraft_ray.guard import Guard
+from agentraft_ray.guard.tools import describe_schema
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.protocol.records import CallRecorded
 from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
-from agentraft_ray.runtime.journal.effects import EffectSpec
+from agentraft_ray.runtime.journal.effects import EffectSpec, GuardedAction
 from agentraft_ray.runtime.journal.failures import explicit_causes
-from agentraft_ray.runtime.journal.questions import checked_question
+from agentraft_ray.runtime.journal.questions import as_json, checked_question
 from agentraft_ray.runtime.journal.recording import TraceSpec
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
 
-__all__ = ["LOST_RESULT", "AgentRun", "Turn", "as_json", "check_tool_names", "describe_effects", "enclosing_run", "label", "unwrap_failure"]
+__all__ = [
+    "LOST_RESULT",
+    "AgentRun",
+    "ToolInput",
+    "Turn",
+    "as_json",
+    "check_guard",
+    "check_tool_names",
+    "describe_effects",
+    "enclosing_run",
+    "label",
+    "unwrap_failure",
+]
 
 T = TypeVar("T")
 
@@ -61,6 +74,13 @@ class StateOfRun(TrackedState, Protocol):
     is_mutable: bool
 
 
+class ToolInput(NamedTuple):
+    """The arguments that a tool will receive after its framework has validated them, and the JSON Schema of its parameters."""
+
+    arguments: Any
+    schema: Mapping[str, Any]
+
+
 @dataclass(slots=True)
 class _Shared:
     """The settings and state that an agent shares with its sub-agents. `snapshot` is the latest snapshot of `state`."""
@@ -68,6 +88,7 @@ class _Shared:
     state: StateOfRun | None
     effects: frozenset[str]
     repeatable: frozenset[str]
+    guard: Guard | None
     snapshot: bytes | None = None
 
 
@@ -98,6 +119,7 @@ class AgentRun:
         state: The per-run state that tools can reach. If it is mutable, the tools of this run execute one at a time.
         effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        guard: The guard of this agent and its sub-agents. Its tools are effects too.
 
     Raises:
         AgentRaftError: The step is not running under a coordinator.
@@ -111,12 +133,13 @@ class AgentRun:
         state: StateOfRun | None = None,
         effects: Collection[str] = (),
         repeatable: Collection[str] = (),
+        guard: Guard | None = None,
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
         self.transcript = Transcript(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
-        self._shared = _Shared(state, frozenset(effects), frozenset(repeatable))
+        self._shared = _Shared(state, frozenset(effects).union(() if guard is None else guard.effects), frozenset(repeatable), guard)
         self._tool_lock = ToolLock()
         self._nested_locks = SubAgentLocks()
         self._is_main = True
@@ -130,9 +153,18 @@ class AgentRun:
         It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
-        run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable), False
+        run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable, shared.guard), False
         run._tool_lock = self._nested_locks.of(self.journal.scope)
         return run
+
+    @property
+    def effects(self) -> frozenset[str]:
+        """The names of the tools that were declared as effects."""
+        return self._shared.effects
+
+    def is_guarded(self, tool: str) -> bool:
+        """Return True if the calls of a tool must pass the guard."""
+        return self._shared.guard is not None and tool in self._shared.guard.effects
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
         """Return a context manager that keeps the tools of this run from executing, if its state is mutable."""
@@ -168,12 +200,21 @@ class AgentRun:
         text = f"May the agent call {tool} with {as_json(arguments)}?"
         question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes)
         is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
-        return journal.question(parent, question, None, key, known="yes" if is_repeat else None)
+        call = tool_trace(label(tool), arguments, None, is_effect=True)
+        return journal.question(parent, question, None, key, known="yes" if is_repeat else None, approves=call)
 
-    def describe_effect(self, scope: Scope, tool: str, arguments: Any, *, is_sub_agent: bool = False) -> tuple[str, EffectSpec]:
-        """Return the name and the description of a tool call that is an effect."""
+    def describe_effect(
+        self, scope: Scope, tool: str, arguments: Any, received: Callable[[], ToolInput] | None, *, is_sub_agent: bool = False
+    ) -> tuple[str, EffectSpec]:
+        """Return the name and the description of a tool call that is an effect. For `received`, see `Turn.tool`."""
+        guard, action = self._shared.guard, None
+        if guard is not None and self.is_guarded(tool):
+            given, schema = ToolInput(arguments, {}) if received is None else received()
+            info = describe_schema(tool, schema)
+            named = {**info.defaults, **by_name(given)}
+            action = GuardedAction(guard, tool, named, None if info.parameters is None else info.parameters.union(named))
         effect_id = self._effect_id(tool, arguments, scope.path if tool in self._shared.repeatable else b"")
-        effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT)
+        effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT, action=action)
         return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
@@ -261,6 +302,7 @@ class Turn:
         is_sub_agent: bool = False,
         uses_state: bool = True,
         view: Callable[[T], Any] | None = None,
+        received: Callable[[], ToolInput] | None = None,
         passthrough: tuple[type[BaseException], ...] = (),
     ) -> T | str:
         """Return the result of a tool call, from the journal or from `call`.
@@ -274,16 +316,20 @@ class Turn:
             is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
             uses_state: Whether the tool can reach the run's state. If not, no state is recorded with its result.
             view: Converts the result of `call` to the value that the model sees; see `TraceSpec.result`.
+            received: Returns the input for the guard, if the framework converts `arguments` or knows their defaults.
             passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
 
         Returns:
             The value that `call` returned, or `LOST_RESULT`.
+
+        Raises:
+            ActionBlocked: The guard blocked the call. Show its text to the model as the tool's error.
         """
         run, shared = self._run, self._run._shared
         scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
         name, digest, effect = label(tool), b"", None
         if is_effect or index in self._approved or tool in shared.effects:
-            name, effect = run.describe_effect(scope, tool, arguments, is_sub_agent=is_sub_agent)
+            name, effect = run.describe_effect(scope, tool, arguments, received, is_sub_agent=is_sub_agent)
             digest = effect.id
 
         async def call_in_run() -> T:
@@ -359,6 +405,29 @@ def check_tool_names(effects: Collection[str], repeatable: Collection[str], know
             raise InvalidConfig(f"{option} must name tools of the agent ({', '.join(sorted(known))}), got {unknown}. {advice}".rstrip())
 
 
+def check_guard(guard: object, tools: Mapping[str, object], *, is_complete: bool, advice: str = "") -> None:
+    """Check the `guard` argument of an adapter.
+
+    Args:
+        guard: The value of ``guard=``.
+        tools: The tools that are known so far, by name.
+        is_complete: Whether there are no other tools.
+        advice: A sentence that ends the error about an unknown name.
+
+    Raises:
+        InvalidConfig: The value is not a guard, or it names a tool or a parameter that does not exist.
+    """
+    if guard is None:
+        return
+    if not isinstance(guard, Guard):
+        raise InvalidConfig(f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with guard.before().")
+    guard.check_tools(tools)
+    if is_complete and (unknown := sorted(guard.effects - tools.keys())):
+        raise InvalidConfig(
+            f"the guard's effects must be tools of the agent ({', '.join(sorted(tools))}), got {unknown}. {advice}".rstrip()
+        )
+
+
 def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:
     """Return the exception of a failed call as the framework expects it, and whether it must fail the step instead."""
     error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
@@ -384,14 +453,6 @@ def _as_async(fn: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
         return await fn()
 
     return call
-
-
-def as_json(value: Any) -> str:
-    """Return a value as text for a human or a model."""
-    try:
-        return json.dumps(value, ensure_ascii=False, default=repr)
-    except TypeError:  # a key that JSON does not support
-        return repr(value)
 
 
 def label(text: str) -> str:

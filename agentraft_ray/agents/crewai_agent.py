@@ -19,7 +19,7 @@ from crewai.utilities.i18n import I18N_DEFAULT
 
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["crewai"]
@@ -29,7 +29,7 @@ _FLUSH_TIMEOUT_S = 60.0
 _attempt: ContextVar[AgentAttempt | None] = ContextVar("agentraft_crewai_attempt", default=None)
 
 
-def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> StepFunction:
+def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of, *, guard: None = None) -> StepFunction:
     """Create a whole-agent step from a crew: ``Step("research", crewai(crew))``.
 
     Model and tool calls are not recorded: after an interruption a new copy of the crew runs from the start. Tools can protect their
@@ -42,6 +42,7 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
         crew: The crew. It is copied for each attempt.
         message: The placeholder in the tasks' descriptions that receives the prompt, by default ``{task}``.
         prompt: Builds the prompt from the step context. It can also return all inputs of the crew by name.
+        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
 
     Returns:
         A step function. Its output is that of the last task: an instance of its `output_pydantic` model, or else the text.
@@ -49,6 +50,7 @@ def crewai(crew: Crew, message: str = "task", prompt: Prompt = prompt_of) -> Ste
     Raises:
         NonRetryableError: A task has ``human_input=True``.
     """
+    reject_guard(guard, "crewai")
     if any(task.human_input for task in crew.tasks):
         raise human_input_error("A CrewAI task with human_input=True")
     _install_handlers()

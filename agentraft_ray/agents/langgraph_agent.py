@@ -26,7 +26,7 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray.agents.adapter import awaited, describe_rejection, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_tool_names, describe_effects
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, describe_effects
 from agentraft_ray.agents.langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
 from agentraft_ray.agents.langgraph_hooks import install_hooks
 from agentraft_ray.agents.langgraph_interrupts import NegativeAnswer
@@ -35,6 +35,7 @@ from agentraft_ray.agents.langgraph_values import with_stable_ids
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 from agentraft_ray.values.annotations import classes_within, is_typed_dict
 
@@ -56,6 +57,7 @@ def langgraph(
     context: Any = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    guard: Guard | None = None,
     on_outage: Literal["wait", "raise"] = "wait",
     max_steps: int | None = None,
 ) -> StepFunction:
@@ -79,6 +81,7 @@ def langgraph(
             replay, and nodes and tools then run one at a time. Changes to any other context fail the step.
         effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools are effects too.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.
 
@@ -87,7 +90,7 @@ def langgraph(
     """
     _check_graph(graph)
     _check_options(graph, messages, prompt, output, on_outage)
-    _check_tool_names(graph, effects, repeatable)
+    _check_tool_names(graph, effects, repeatable, guard)
     install_hooks()
     if isinstance(context, dict) and _has_context_class(graph):
         context = graph.context_schema(**context)
@@ -96,8 +99,10 @@ def langgraph(
         state = AgentState.create(context, ctx, "context")
         if isinstance(state.value, dict) and _has_context_class(graph):
             raise NonRetryableError(f"The context factory must return a {graph.context_schema.__name__}, got dict. Return an instance.")
-        agent = AgentRun(ctx, graph.get_name(), state=None if context is None else state, effects=effects, repeatable=repeatable)
-        graph_run = GraphRun(agent, await _hints(agent), frozenset(effects), on_outage, is_serial=state.is_mutable)
+        agent = AgentRun(
+            ctx, graph.get_name(), state=None if context is None else state, effects=effects, repeatable=repeatable, guard=guard
+        )
+        graph_run = GraphRun(agent, await _hints(agent), agent.effects, on_outage, is_serial=state.is_mutable)
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
@@ -216,11 +221,12 @@ def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object,
         raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
 
 
-def _check_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str]) -> None:
+def _check_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None) -> None:
     nodes = [node.bound for one in graphs_within(graph) for node in one.nodes.values()]
     tools = {name: tool for node in nodes if isinstance(node, ToolNode) for name, tool in node.tools_by_name.items()}
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
     check_tool_names(effects, repeatable, tools if is_complete else None)
+    check_guard(guard, tools, is_complete=is_complete)
 
 
 def _may_run_other_tools(tool: Any) -> bool:

@@ -1,12 +1,14 @@
 """Journals the calls of LangChain tools, whether a `ToolNode` or the code of a node makes them.
 
-Private API: `BaseTool._filter_injected_args`.
+Private API: `BaseTool._filter_injected_args` and `BaseTool._parse_input`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
+import functools
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,12 +19,12 @@ from langchain_core.tools import BaseTool
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
-from agentraft_ray.agents.agent_run import LOST_RESULT, label
+from agentraft_ray.agents.agent_run import LOST_RESULT, ToolInput, label
 from agentraft_ray.agents.langgraph_interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents.langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
 from agentraft_ray.agents.langgraph_values import fingerprint, has_generated_id, stable_id
 from agentraft_ray.agents.transcript import text_of, tool_trace
-from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.errors import ActionBlocked, OutputNotEncodable
 from agentraft_ray.runtime.journal.call import CallSpec
 from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
@@ -74,6 +76,8 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
             return invoke(tool_input, **options)
     scope = run.journal.scope.child(b"tool", tool.name.encode(), fingerprint(arguments))
 
+    received = functools.partial(_received, tool, tool_input, call_id)
+
     async def attempt(config: RunnableConfig) -> Any:
         shown: list[Any] = []
 
@@ -83,13 +87,15 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
             shown[:] = [_result_view(result)]
             return _encode(frame, tool.name, result, is_effect=is_effect)
 
-        return await _journal(frame, scope.child(b"run"), tool.name, arguments, work, lambda _: shown[0], is_effect=is_effect)
+        return await _journal(frame, scope.child(b"run"), tool.name, arguments, work, lambda _: shown[0], received, is_effect=is_effect)
 
     try:
         recorded = await with_interrupts(frame, scope, options.get("config") or ensure_config(), attempt)
     except _Unrecordable as unrecordable:
         return unrecordable.args[0]
-    except _ToolReportedError as error:
+    except (_ToolReportedError, ActionBlocked) as error:
+        if isinstance(error, ActionBlocked) and call_id is None:  # the code of a node has called the tool
+            raise
         return ToolMessage(error.args[0], tool_call_id=call_id, name=tool.name, status="error")
     if recorded == LOST_RESULT:
         return LOST_RESULT if call_id is None else ToolMessage(LOST_RESULT, tool_call_id=call_id, name=tool.name)
@@ -97,9 +103,11 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
     return _readdressed(result, call_id) if is_effect and call_id is not None else result
 
 
-async def _journal(frame: Frame, scope: Scope, tool: str, arguments: Any, work: Original, view: Original, *, is_effect: bool) -> Any:
+async def _journal(
+    frame: Frame, scope: Scope, tool: str, arguments: Any, work: Original, view: Original, received: Original, *, is_effect: bool
+) -> Any:
     agent = frame.run.agent
-    name, effect = agent.describe_effect(scope, tool, arguments) if is_effect else (label(tool), None)
+    name, effect = agent.describe_effect(scope, tool, arguments, received) if is_effect else (label(tool), None)
     spec = CallSpec(
         name=name,
         fn=work,
@@ -109,6 +117,16 @@ async def _journal(frame: Frame, scope: Scope, tool: str, arguments: Any, work: 
         trace=tool_trace(label(tool), arguments, view, is_effect=is_effect),
     )
     return await frame.run.call(scope, spec, effect)
+
+
+def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> ToolInput:
+    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+    with contextlib.suppress(ValueError):
+        tool_input = tool._parse_input(copy.copy(tool_input), call_id)
+    parameters = tool.args
+    if not isinstance(tool_input, dict):
+        tool_input = {next(iter(parameters), "input"): tool_input}
+    return ToolInput(tool._filter_injected_args(tool_input), {"properties": parameters})
 
 
 def _result_view(result: Any) -> Any:

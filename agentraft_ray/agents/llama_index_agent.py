@@ -27,7 +27,7 @@ from llama_index.core.workflow import InputRequiredEvent, StopEvent, Workflow
 
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, human_input_error, limit_error, reject_guard
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction
 
@@ -36,7 +36,9 @@ __all__ = ["llama_index"]
 _PROVIDERS = {"azure_openai": "azure", "litellm": "", "openai_like": "custom"}
 
 
-def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = prompt_of, **options: Any) -> StepFunction:
+def llama_index(
+    workflow: Workflow, message: str = "user_msg", prompt: Prompt = prompt_of, *, guard: None = None, **options: Any
+) -> StepFunction:
     """Create a whole-agent step from a LlamaIndex agent or workflow: ``Step("research", llama_index(agent))``.
 
     Model calls, tool calls and workflow steps are not recorded: after an interruption the whole workflow runs again. Tools can protect
@@ -50,6 +52,7 @@ def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = 
         workflow: The agent or workflow.
         message: The field of the start event that receives the prompt and the hint of a rejection.
         prompt: Builds the prompt from the step context. It can also return all fields of the start event by name.
+        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
         **options: Further fields of the start event, such as ``max_iterations``.
 
     Returns:
@@ -58,6 +61,7 @@ def llama_index(workflow: Workflow, message: str = "user_msg", prompt: Prompt = 
     Raises:
         InvalidConfig: The agent would guess an answer at its iteration limit, or `options` has state that all runs would share.
     """
+    reject_guard(guard, "llama_index")
     if (options.get("early_stopping_method") or getattr(workflow, "early_stopping_method", None)) == "generate":
         raise InvalidConfig("early_stopping_method must be 'force', got 'generate'. An unfinished agent must fail its step.")
     if shared := sorted(options.keys() & {"ctx", "memory"}):

@@ -17,11 +17,12 @@ from agents import Agent, AgentOutputSchema, AgentOutputSchemaBase, FunctionTool
 from agents.run import DEFAULT_MAX_TURNS
 
 from agentraft_ray.agents.adapter import awaited, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names
 from agentraft_ray.agents.openai_run import SdkRun, StepSettings, check_agent, check_options, handoff_target, install_runner
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["openai_agents"]
@@ -41,6 +42,7 @@ def openai_agents(
     on_stream: Callable[[StreamEvent], object] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    guard: Guard | None = None,
     returns: Any = None,
     session: None = None,
     conversation_id: None = None,
@@ -69,6 +71,7 @@ def openai_agents(
             no delta events.
         effects: The names of the tools that must not run twice. An approved tool call is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools are effects too.
         returns: The type of the output. The default is the union of the output types of the agent and its handoff targets.
         session: Not supported.
         conversation_id: Not supported.
@@ -84,15 +87,20 @@ def openai_agents(
     default_config = RunConfig()
     config = RunConfig(**run_config) if isinstance(run_config, dict) else run_config or replace(default_config, tracing_disabled=True)
     check_options(config, session, conversation_id)
-    _check_agents(_reachable(agent, through_tools=True), effects, repeatable)
+    reachable = _reachable(agent, through_tools=True)
+    _check_agents(reachable, effects, repeatable, guard)
     options = {"max_turns": max_turns, "hooks": hooks, "error_handlers": error_handlers}
 
     async def run_agent(ctx: StepContext) -> Any:
         state = AgentState.create(context, ctx, "context")
-        journal = AgentRun(ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable)
+        journal = AgentRun(
+            ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable, guard=guard
+        )
+        if guard is not None:
+            await _check_mcp_tools(reachable, guard, state.value)
         own_config = replace(config, group_id=config.group_id or ctx.run_id)  # also keeps the prompt cache key stable on replay
         live_trace = own_config if not config.tracing_disabled and await _is_replay(journal) else None
-        run = SdkRun(journal, state.value, StepSettings(frozenset(effects), default_config, live_trace))
+        run = SdkRun(journal, state.value, StepSettings(journal.effects, default_config, live_trace))
         response_id = previous_response_id(ctx) if callable(previous_response_id) else previous_response_id
         chaining = {"previous_response_id": response_id, "auto_previous_response_id": auto_previous_response_id}
         items = _input(await awaited(prompt(ctx)))
@@ -161,14 +169,33 @@ def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
     return found
 
 
-def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeatable: Collection[str]) -> None:
+def _check_agents(reachable: list[Agent[Any]], effects: Collection[str], repeatable: Collection[str], guard: Guard | None) -> None:
     known: set[str] = set()
     for agent in reachable:
         check_agent(agent)
         known |= {tool.qualified_name for tool in agent.tools if isinstance(tool, FunctionTool)}
         known |= {handoff.tool_name for handoff in agent.handoffs if not isinstance(handoff, Agent)}
     advice = "In an agent that a tool starts with Runner, use current_step().once()."
-    check_tool_names(effects, repeatable, None if any(agent.mcp_servers for agent in reachable) else known, advice)
+    is_complete = not any(agent.mcp_servers for agent in reachable)
+    check_tool_names(effects, repeatable, known if is_complete else None, advice)
+    check_guard(guard, _function_tools(reachable), is_complete=is_complete, advice=advice)
+
+
+def _function_tools(reachable: list[Agent[Any]]) -> dict[str, object]:
+    return {tool.qualified_name: tool for agent in reachable for tool in agent.tools if isinstance(tool, FunctionTool)}
+
+
+async def _check_mcp_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) -> None:
+    """Fail the step if the guard names a tool that no MCP server has. A server with a dynamic filter may offer it later."""
+    tools, servers = _function_tools(reachable), [server for agent in reachable for server in agent.mcp_servers]
+    if guard.effects <= tools.keys() or any(callable(getattr(server, "tool_filter", None)) for server in servers):
+        return
+    for agent in reachable:
+        tools |= {tool.qualified_name: tool for tool in await agent.get_mcp_tools(agents.RunContextWrapper(context))}
+    try:
+        check_guard(guard, tools, is_complete=True)
+    except InvalidConfig as error:
+        raise NonRetryableError(str(error)) from None
 
 
 def _output_type(agent: Agent[Any]) -> Any:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -17,6 +18,7 @@ from typing import Any, Protocol
 
 from agents import FunctionTool, ItemHelpers, ToolApprovalItem, ToolGuardrailFunctionOutput, ToolTimeoutError, UserError, function_span
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
+from agents.function_schema import function_schema
 from agents.tool import (
     _DEFAULT_FAILURE_HANDLED_ATTR,
     default_tool_error_function,
@@ -30,10 +32,10 @@ from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
 from agentraft_ray.agents.adapter import awaited
-from agentraft_ray.agents.agent_run import AgentRun, Turn
+from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn
 from agentraft_ray.agents.state import LoadedClasses
 from agentraft_ray.checkpoint.codec import Codec
-from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
+from agentraft_ray.errors import ActionBlocked, NonRetryableError, OutputNotEncodable
 from agentraft_ray.values.instances import Misfit
 
 __all__ = ["JournaledTool", "ToolCall", "dump_value", "load_value"]
@@ -120,6 +122,9 @@ class JournaledTool:
         except _Interrupted:
             call.is_interrupted = True
             return None
+        except ActionBlocked as blocked:
+            setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
+            return str(blocked)
         except Exception as error:
             if not self._is_handled(context, error):
                 raise
@@ -152,12 +157,24 @@ class JournaledTool:
             is_effect=is_effect,
             is_sub_agent=tool._is_agent_tool,
             view=lambda data: data["shown"],
+            received=lambda: self._received(call.arguments),
             passthrough=(_Interrupted,),
         )
         if isinstance(data, str):  # the result of an effect was lost
             setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
             return data
         return await self._result(context, data, live)
+
+    def _received(self, arguments: Any) -> ToolInput:
+        """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+        tool = self.original
+        function = getattr(tool, "__wrapped__", None)
+        if function is not None and isinstance(arguments, dict):
+            plain = function if inspect.isroutine(function) else function.__call__
+            model = function_schema(plain, use_docstring_info=False, strict_json_schema=False).params_pydantic_model
+            with contextlib.suppress(ValueError):
+                arguments = dict(model(**copy.deepcopy(arguments)))
+        return ToolInput(arguments, tool.params_json_schema)
 
     async def _result(self, context: ToolContext[Any], data: dict[str, Any], live: list[Any]) -> Any:
         """Return the tool's value if the model reads it as recorded, and otherwise the recorded text or parts."""

@@ -13,16 +13,17 @@ from pydantic_ai.messages import BinaryContent, ModelMessage, ModelMessagesTypeA
 from pydantic_ai.models import Model
 from pydantic_ai.output import OutputSpec, PendingModelResponse
 from pydantic_ai.settings import ModelSettings
-from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, PrefixedToolset, RenamedToolset
 from pydantic_ai.usage import UsageLimits
 
 from agentraft_ray.agents.adapter import awaited, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.pydantic_ai_capability import Journaled, check_capability, install_sub_agent_hook
 from agentraft_ray.agents.pydantic_ai_outputs import annotation_of, possible_outputs
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["pydantic_ai"]
@@ -39,6 +40,7 @@ def pydantic_ai(
     deps: DepsT | Callable[[StepContext], DepsT] | Callable[[], DepsT] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    guard: Guard | None = None,
     sub_agents: Sequence[AbstractAgent[Any, Any]] = (),
     returns: Any = None,
     message_history: _History | None = None,
@@ -69,6 +71,7 @@ def pydantic_ai(
             time, and a replay restores their changes.
         effects: The names of the tools that must not run twice. A tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools are effects too.
         sub_agents: The other agents whose tools appear in `effects` or `repeatable`. They are used only to check those names.
         returns: The type of the step's output. The default is derived from the agent's output type.
         message_history: The earlier conversation, or a sync or async function that loads it. Its result is journaled.
@@ -95,13 +98,25 @@ def pydantic_ai(
     for capability in (agent.root_capability, *capabilities):
         capability.apply(check_capability)
     advice = "For a tool of an agent that another tool starts, list that agent in sub_agents=."
-    check_tool_names(effects, repeatable, _tool_names([agent, *sub_agents], toolsets, capabilities), advice)
+    names = _tool_names([agent, *sub_agents], toolsets, capabilities)
+    check_tool_names(effects, repeatable, names, advice)
+    tools = _function_tools([*toolsets, *(toolset for one in (agent, *sub_agents) for toolset in one.toolsets)])
+    check_guard(guard, tools, is_complete=names is not None, advice=advice)
+    has_fixed_tools = all(map(_is_fixed, (*toolsets, *agent.toolsets))) and _tool_names(sub_agents, (), ()) is not None
+    lists_all_tools = has_fixed_tools and not _may_change_any_tools([agent], capabilities)
+
+    def check_listed(listed: Collection[str]) -> None:
+        try:
+            check_guard(guard, {**dict.fromkeys(listed), **tools}, is_complete=True, advice=advice)
+        except InvalidConfig as error:
+            raise NonRetryableError(str(error)) from None
+
     install_sub_agent_hook()
 
     async def run(ctx: StepContext) -> Any:
         state = AgentState.create(deps, ctx, "deps")
-        journal = AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable)
-        journaled = Journaled(journal, state, output_spec)
+        journal = AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable, guard=guard)
+        journaled = Journaled(journal, state, output_spec, check_tools=check_listed if lists_all_tools and names is None else None)
         try:
             with journaled.covering_sub_agents():
                 history = await _load_history(message_history, ctx)
@@ -159,12 +174,27 @@ def _tool_names(
 ) -> set[str] | None:
     """Return the names of all tools, or None if some are known only at run time."""
     toolsets = [*toolsets, *(toolset for agent in agents for toolset in agent.toolsets)]
+    if not all(isinstance(toolset, FunctionToolset) for toolset in toolsets) or _may_change_any_tools(agents, capabilities):
+        return None
+    return set(_function_tools(toolsets))
+
+
+def _function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> dict[str, object]:
+    return {name: tool for toolset in toolsets if isinstance(toolset, FunctionToolset) for name, tool in toolset.tools.items()}
+
+
+def _is_fixed(toolset: AbstractToolset[Any]) -> bool:
+    """Return True if the first request of a run shows the names of all tools of a toolset that are not known earlier."""
+    if isinstance(toolset, (PrefixedToolset, RenamedToolset)):
+        return type(toolset.wrapped).__name__ == "MCPToolset"
+    return isinstance(toolset, FunctionToolset) or type(toolset).__name__ == "MCPToolset"  # importing that class needs an extra
+
+
+def _may_change_any_tools(agents: Sequence[AbstractAgent[Any, Any]], capabilities: Sequence[AbstractCapability[Any]]) -> bool:
     leaves: list[AbstractCapability[Any]] = []
     for capability in (*capabilities, *(agent.root_capability for agent in agents)):
         capability.apply(leaves.append)
-    if not all(isinstance(toolset, FunctionToolset) for toolset in toolsets) or any(map(_may_change_tools, leaves)):
-        return None
-    return {name for toolset in toolsets for name in toolset.tools}
+    return any(map(_may_change_tools, leaves))
 
 
 def _may_change_tools(capability: AbstractCapability[Any]) -> bool:

@@ -11,21 +11,21 @@ import contextlib
 import functools
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextvars import ContextVar
 from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 from pydantic_ai import Agent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, ModelFallback
-from pydantic_ai.exceptions import CallDeferred, SkipToolExecution
+from pydantic_ai.exceptions import CallDeferred, SkipToolExecution, ToolFailed
 from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, UserPromptPart
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDefinition
 from pydantic_ai.toolsets import AbstractToolset
 
 from agentraft_ray.agents.adapter import running_step
-from agentraft_ray.agents.agent_run import AgentRun, Turn
+from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn
 from agentraft_ray.agents.pydantic_ai_model import JournaledModel
 from agentraft_ray.agents.pydantic_ai_outputs import annotation_of, possible_outputs
 from agentraft_ray.agents.pydantic_ai_tools import (
@@ -40,7 +40,7 @@ from agentraft_ray.agents.pydantic_ai_tools import (
     result_view,
 )
 from agentraft_ray.agents.state import AgentState
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
+from agentraft_ray.errors import ActionBlocked, AgentRaftError, InvalidConfig, NonRetryableError
 from agentraft_ray.runtime.outputs import OutputType
 
 __all__ = ["Journaled", "check_capability", "install_sub_agent_hook"]
@@ -71,10 +71,18 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         output_spec: The run's `output_type`.
         foreign_deps: The dependencies of a sub-agent if they are not part of `state`. Its tools must not change them.
         returns_deferred: Whether deferred tool calls are left to the code that started the agent, instead of a human.
+        check_tools: Receives the names of the tools of each request.
     """
 
     def __init__(
-        self, run: AgentRun, state: AgentState, output_spec: Any, foreign_deps: AgentState | None = None, *, returns_deferred: bool = False
+        self,
+        run: AgentRun,
+        state: AgentState,
+        output_spec: Any,
+        foreign_deps: AgentState | None = None,
+        *,
+        returns_deferred: bool = False,
+        check_tools: Callable[[Collection[str]], None] | None = None,
     ) -> None:
         super().__init__()
         self._run = run
@@ -82,6 +90,7 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         self._output_spec = output_spec
         self._foreign_deps = foreign_deps
         self._returns_deferred = returns_deferred
+        self._check_tools = check_tools
         self._current_turn: Turn | None = None
         self._applied = RunChanges(self)
         self._has_fallback = False
@@ -153,16 +162,21 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """See `IsolatingToolset`."""
-        return IsolatingToolset(toolset)
+        return IsolatingToolset(toolset, self._check_tools)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: Any, handler: Callable[[Any], Awaitable[Any]]
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool and record its result."""
         if self._is_in_own_call:  # a tool that calls other tools through the tool manager is one call
+            if self._run.is_guarded(call.tool_name):
+                message = f"The guarded tool {call.tool_name!r} must be called by the model, not by another tool."
+                await self._run.fail(NonRetryableError(message))
             return await handler(args)
 
         async def execute(changes: RunChanges) -> _Record:
+            if self._run.is_guarded(call.tool_name):
+                changes.checked_arguments = plain_data(args)
             try:
                 return encode_result(await handler(args))
             except SkipToolExecution as skipped:
@@ -171,8 +185,14 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             except CallDeferred as deferred:  # the tool may have started a job
                 return encode_result(deferred)
 
-        journal = functools.partial(self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict(), view=result_view)
-        return decode_result(await self._call(ctx, journal, execute))
+        received = functools.partial(ToolInput, args, tool_def.parameters_json_schema)
+        journal = functools.partial(
+            self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict(), view=result_view, received=received
+        )
+        try:
+            return decode_result(await self._call(ctx, journal, execute))
+        except ActionBlocked as blocked:
+            raise ToolFailed(str(blocked)) from None
 
     async def _call(self, ctx: RunContext[Any], journal: _Journal, execute: Callable[[RunChanges], Awaitable[_Record]]) -> _Record:
         """Journal user code that can change the run, and apply its changes. Raises the signal with which that code ended, if any."""

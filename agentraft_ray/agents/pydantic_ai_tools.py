@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field, fields
 from typing import Any, NoReturn
@@ -55,12 +55,14 @@ class RunChanges:
         usage: The usage to add: the tool call itself, and that of agents which the tool ran with ``usage=ctx.usage``.
         enqueued: The messages that the tool passed to ``ctx.enqueue``.
         unsupported: The error about an unsupported feature that the tool used.
+        checked_arguments: The arguments that a guard has passed, as plain data, or None if the tool has no guard.
     """
 
     owner: object
     usage: RunUsage = field(default_factory=RunUsage)
     enqueued: list[PendingMessage] = field(default_factory=list)
     unsupported: NonRetryableError | None = None
+    checked_arguments: Any = None
 
     def encode(self) -> dict[str, Any]:
         """Return the fields for the call's record. There are none for an ordinary successful tool call."""
@@ -109,19 +111,35 @@ class _ToolContext(RunContext[Any]):  # type: ignore[misc]
 
 
 def _reject(operation: str, fix: str) -> NoReturn:
-    error = NonRetryableError(f"{operation} is not supported in a tool, because a replay cannot restore it. {fix}")
+    _fail(f"{operation} is not supported in a tool, because a replay cannot restore it. {fix}")
+
+
+def _fail(message: str) -> NoReturn:
+    error = NonRetryableError(message)
     if (changes := current_changes.get()) is not None:
         changes.unsupported = error  # in case the tool or a hook catches it
     raise error
 
 
+@dataclass
 class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
     """Gives each tool call its own copy of the usage and its own message queue, so that parallel calls' changes can be told apart."""
+
+    check_tools: Callable[[Collection[str]], None] | None = None
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        """Return the tools, after passing their names to `check_tools`."""
+        tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
+        if self.check_tools is not None:
+            self.check_tools(tools)
+        return tools
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]) -> Any:
         """Run a tool, and collect its changes in `current_changes`."""
         changes = current_changes.get()
         assert changes is not None
+        if changes.checked_arguments is not None and plain_data(tool_args) != changes.checked_arguments:
+            _fail(f"A hook changed the arguments of {name!r} after its guard had checked them. Change them in after_tool_validate.")
         before = copy.copy(ctx.usage)
         values = {one.name: getattr(ctx, one.name) for one in fields(ctx) if one.init}
         own = _ToolContext(**values | {"usage": copy.copy(before), "pending_messages": changes.enqueued})

@@ -18,7 +18,7 @@ from smolagents import AgentImage, AgentText, LocalPythonExecutor, MultiStepAgen
 
 from agentraft_ray.agents.adapter import correction, step_function
 from agentraft_ray.agents.prompts import Prompt, prompt_of
-from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, limit_error
+from agentraft_ray.agents.whole_agent import AgentAttempt, ModelCall, attempt_of, limit_error, reject_guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["smolagents"]
@@ -33,6 +33,7 @@ def smolagents(
     max_steps: int | None = None,
     additional_args: dict[str, Any] | None = None,
     images: list[Any] | None = None,
+    guard: None = None,
 ) -> StepFunction:
     """Create a whole-agent step from a smolagents agent: ``Step("research", smolagents(make_agent))``.
 
@@ -49,10 +50,12 @@ def smolagents(
         max_steps: Passed to ``agent.run``.
         additional_args: Passed to ``agent.run``.
         images: Passed to ``agent.run``.
+        guard: Not supported. Pass the guard to ``current_step().once`` in a tool.
 
     Returns:
         A step function. Its output is the final answer as a plain value; an image is returned as PNG bytes.
     """
+    reject_guard(guard, "smolagents")
 
     def run(ctx: StepContext) -> Any:
         task = "\n\n".join(text for text in (prompt(ctx), correction(ctx)) if text is not None)

@@ -9,7 +9,8 @@ a step of this adapter:
 - `Agent.__call__`, to reject a blocking call on the event loop that writes the journal;
 - `ModelProxy.__init__`, which is private, to journal the model calls of context managers and other parts of Strands.
 
-Interrupts are matched to tool calls by the undocumented format of their ids.
+Interrupts are matched to tool calls by the undocumented format of their ids. The arguments of a guarded tool are validated with the
+private `DecoratedFunctionTool._metadata`.
 """
 
 from __future__ import annotations
@@ -31,13 +32,14 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
 from agentraft_ray.agents.adapter import awaited, running_step, step_function
-from agentraft_ray.agents.agent_run import check_tool_names
+from agentraft_ray.agents.agent_run import check_guard, check_tool_names
 from agentraft_ray.agents.prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents.state import AgentState, takes_context
 from agentraft_ray.agents.strands_conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents.strands_models import was_blocked
 from agentraft_ray.blocking import user_threads
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["strands"]
@@ -63,6 +65,7 @@ def strands(
     limits: Limits | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
+    guard: Guard | None = None,
     answers: Mapping[str, Any] | None = None,
     returns: Any = None,
 ) -> StepFunction:
@@ -87,6 +90,7 @@ def strands(
         effects: The names of the tools that must not run twice. They must belong to agents that the factory creates. A
             tool call that a human approved is always an effect.
         repeatable: The names of the effects that may run again when the model repeats a call with equal arguments.
+        guard: The guard whose rules each of its tools must pass, also in sub-agents. These tools are effects too.
         answers: The type of the answer to each interrupt, by the interrupt's name. Other answers are text; "no" and "false" are falsy.
         returns: The step's declared output type, if the factory sets `structured_output_model`.
 
@@ -104,9 +108,10 @@ def strands(
     if inspect.iscoroutinefunction(make_agent):
         raise InvalidConfig("make_agent must be a regular function, got an async function. Remove 'async'; it runs in a thread.")
     check_tool_names(effects, repeatable, None)
+    check_guard(guard, {}, is_complete=False)
     factory: Callable[..., Any] = make_agent
     needs_context = takes_context(factory, "make_agent")
-    settings = StrandsSettings(frozenset(effects), frozenset(repeatable), dict(answers or {}), has_limits=bool(limits))
+    settings = StrandsSettings(frozenset(effects), frozenset(repeatable), dict(answers or {}), has_limits=bool(limits), guard=guard)
     with _installing:
         _install()
 

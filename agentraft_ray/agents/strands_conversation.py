@@ -23,14 +23,15 @@ from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray.agents.adapter import AgentUnfinished
-from agentraft_ray.agents.agent_run import AgentRun, Turn, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn, check_guard, check_tool_names
 from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.state import AgentState
 from agentraft_ray.agents.strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents.strands_state import ConversationState, own_values
 from agentraft_ray.agents.transcript import ModelView, text_of
 from agentraft_ray.blocking import user_threads
-from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.errors import ActionBlocked, InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray.runtime.journal.step_journal import journal_of
@@ -53,6 +54,7 @@ class StrandsSettings:
     repeatable: frozenset[str]
     answers: Mapping[str, Any]
     has_limits: bool
+    guard: Guard | None
 
 
 @dataclass(eq=False, slots=True)
@@ -170,6 +172,7 @@ class Team:
         advice = "In an agent that make_agent does not create, use current_step().once()."
         try:
             check_tool_names(self.settings.effects, self.settings.repeatable, {tool.tool_name for tool in tools}, advice)
+            check_guard(self.settings.guard, {tool.tool_name: tool for tool in tools}, is_complete=True, advice=advice)
         except InvalidConfig as error:
             raise NonRetryableError(str(error)) from None
 
@@ -338,7 +341,8 @@ class Conversation:
         self.was_denied = False
         self._team = team
         self._agent = agent
-        self._run = AgentRun(team.ctx, name, state=state, effects=team.settings.effects, repeatable=team.settings.repeatable)
+        settings = team.settings
+        self._run = AgentRun(team.ctx, name, state=state, effects=settings.effects, repeatable=settings.repeatable, guard=settings.guard)
         self._turn: Turn | None = None
         self._batch: Any = None
         self._calls: list[_ToolCall] = []
@@ -399,7 +403,7 @@ class Conversation:
     async def execute_tool(self, context: ExecuteToolContext, proceed: _Next) -> AsyncIterator[Any]:
         """Journal a tool call. The events of a streaming tool follow when the tool has finished."""
         call, name = _handled_call.get(), context.tool_use["name"]
-        is_declared = name in self._team.settings.effects
+        is_declared = name in self._run.effects
         if call is None and is_declared:
             self._team.reject(f"The effect {name!r} must be called by the model, got a direct call. Use current_step().once() instead.")
         if call is None or context.tool is None or context.tool.tool_type == "structured_output":
@@ -428,7 +432,7 @@ class Conversation:
     async def _run_tool(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
         assert self._turn is not None
         name, arguments, tool_use_id = context.tool_use["name"], context.tool_use["input"], context.tool_use["toolUseId"]
-        if call.answers and name not in self._team.settings.effects:
+        if call.answers and name not in self._run.effects:
             arguments = {"input": arguments, "answers": call.answers}  # a refused call must not answer for one that is allowed later
         call.uses_state = len(self._calls) == 1 or _may_use_state(context.tool)
         events: list[Any] = []
@@ -443,6 +447,7 @@ class Conversation:
                     is_effect=bool(call.answers),
                     is_sub_agent=call.sub_agent is not None,
                     uses_state=call.uses_state,
+                    received=lambda: _received(context.tool, context.tool_use["input"]),
                     view=_result_view,
                 )
         except asyncio.CancelledError:
@@ -450,6 +455,8 @@ class Conversation:
             raise
         except ToolInterrupted as stop:
             raise InterruptException(Interrupt(**json.loads(str(stop)))) from None
+        except ActionBlocked as blocked:
+            result = {"status": "error", "content": [{"text": str(blocked)}]}
         except ToolFailed as failure:
             result, exception = {"status": "error", "content": json.loads(str(failure))}, failure.__cause__
         except Exception as error:  # noqa: BLE001 - the result cannot be recorded, and Strands would show that to the model
@@ -529,6 +536,15 @@ def _result_view(result: dict[str, Any]) -> Any:
         return ErrorResult(text_of(result["content"]))
     values = [block.get("text", block.get("json", block)) for block in result["content"]]
     return values[0] if len(values) == 1 else values
+
+
+def _received(tool: Any, arguments: Any) -> ToolInput:
+    """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
+    if isinstance(tool, DecoratedFunctionTool):
+        with contextlib.suppress(ValueError):
+            arguments = tool._metadata.validate_input(arguments)
+    schema = tool.tool_spec["inputSchema"]
+    return ToolInput(arguments, schema.get("json", schema))
 
 
 def _is_stack_nearly_full() -> bool:

@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.trace import TraceKind
 
-__all__ = ["Message", "ModelView", "Response", "Transcript", "text_of", "tool_trace"]
+__all__ = ["Message", "ModelView", "Response", "Transcript", "by_name", "text_of", "tool_trace"]
 
 Message = tuple[Literal["system", "user", "assistant"], str]
 """The role and text of a message. The text of an assistant's message is not read."""
@@ -59,7 +59,7 @@ class Transcript:
 
     def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
         """Return the arguments of a tool call by parameter name, as they may be recorded."""
-        return dict(self._encoder.masked(tool, _by_name(arguments)))
+        return dict(self._encoder.masked(tool, by_name(arguments)))
 
     def _new_messages(self, view: ModelView) -> list[Message]:
         new: list[Message] = []
@@ -79,7 +79,7 @@ class Transcript:
 def tool_trace(tool: str, arguments: Any, result: Callable[[Any], Any] | None, *, is_effect: bool) -> TraceSpec:
     """Return the description of a tool call. `result` converts the recorded result to the value that the model sees."""
     kind: TraceKind = "effect" if is_effect else "tool"
-    return TraceSpec(kind, tool, lambda: _by_name(arguments), result)
+    return TraceSpec(kind, tool, lambda: by_name(arguments), result)
 
 
 def text_of(content: Any) -> str:
@@ -91,7 +91,7 @@ def text_of(content: Any) -> str:
     return "\n".join(text for text in texts if isinstance(text, str))
 
 
-def _by_name(arguments: Any) -> Mapping[str, Any]:
+def by_name(arguments: Any) -> Mapping[str, Any]:
     """Return the arguments of a tool call, which may be JSON text, by parameter name. Any other value has the name "input"."""
     if isinstance(arguments, str) and arguments.lstrip().startswith("{"):
         try:

@@ -113,5 +113,7 @@ def _print_report(printer: Printer, report: AuditReport) -> None:
         f"     {count(report.commits, 'commit')} ({verdicts or 'none'}), {count(report.rejections, 'rejection')}, "
         f"{count(report.rollbacks, 'rollback')}, {count(report.approvals, 'approval')}, {count(report.outputs_checked, 'output')} checked"
     )
+    if report.guarded_effects or report.blocked:
+        printer.line(f"     {count(report.guarded_effects, 'guarded effect')} checked, {count(report.blocked, 'blocked call')}")
     for problem in report.problems:
         printer.line(f"     {problem}")

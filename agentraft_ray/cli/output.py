@@ -16,11 +16,11 @@ import msgspec
 from agentraft_ray.checkpoint.codec import json_value
 from agentraft_ray.protocol.records import abbreviated
 from agentraft_ray.result import RunResult
-from agentraft_ray.trace import Action
+from agentraft_ray.trace import Action, BlockedAction
 from agentraft_ray.verifier.untrusted_text import coded, written_out
 
 if TYPE_CHECKING:
-    from agentraft_ray.client.views import ActionView
+    from agentraft_ray.client.views import ActionView, BlockedView
 
 __all__ = [
     "APPROVAL",
@@ -35,6 +35,7 @@ __all__ = [
     "clean",
     "count",
     "describe_action",
+    "describe_block",
     "echo",
     "exit_of",
     "only_results_on_stdout",
@@ -184,6 +185,12 @@ def describe_action(action: Action | ActionView, run_id: str) -> str:
     place = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
     error = f": {abbreviated(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
     return f"{action.name} {arguments} in step {place}: {action.status}{error}".replace("\n", " ")
+
+
+def describe_block(call: BlockedAction | BlockedView, run_id: str) -> str:
+    """Return one line about a blocked or refused call."""
+    rule = f" [rule {call.rule}]" if call.rule else ""
+    return describe_action(call, run_id) + rule + (" [shadow mode: it ran anyway]" if call.is_shadow else "")
 
 
 def _cell(value: Any) -> str:

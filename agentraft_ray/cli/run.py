@@ -15,7 +15,18 @@ import click
 
 from agentraft_ray.checkpoint.codec import json_value, output_as_json
 from agentraft_ray.cli.options import RunOptions, budget_option, by_option, json_option, pair, run_options, store_options
-from agentraft_ray.cli.output import INTERRUPTED, Printer, clean, count, describe_action, echo, exit_of, only_results_on_stdout, worst
+from agentraft_ray.cli.output import (
+    INTERRUPTED,
+    Printer,
+    clean,
+    count,
+    describe_action,
+    describe_block,
+    echo,
+    exit_of,
+    only_results_on_stdout,
+    worst,
+)
 from agentraft_ray.cli.show import event_line
 from agentraft_ray.cluster.progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -359,6 +370,7 @@ def _document(result: RunResult) -> dict[str, Any]:
         "error": result.error,
         "waiting_for": result.waiting_for,
         "effects": [json_value(effect.to_dict()) for effect in result.effects],
+        "blocked": [json_value(call.to_dict()) for call in result.blocked],
         "verified": f"{result.verified_count}/{result.steps_total}",
         "rollbacks": result.rollbacks,
         "reliability": round(result.reliability, 4),
@@ -375,6 +387,8 @@ def _print_result(printer: Printer, result: RunResult) -> None:
         printer.note(result.error)
     for effect in result.effects:
         printer.note(f"effect: {describe_action(effect, result.run_id)}")
+    for call in result.blocked:
+        printer.note(f"blocked: {describe_block(call, result.run_id)}")
     verified = f"{result.verified_count}/{result.steps_total}"
     printer.note(
         f"{result.run_id} {result.status}: verified {verified}, {count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"

@@ -12,7 +12,7 @@ import click
 import msgspec
 
 from agentraft_ray.cli.options import client_of, json_option, store_options
-from agentraft_ray.cli.output import Printer, ago, as_json, clean, count, describe_action
+from agentraft_ray.cli.output import Printer, ago, as_json, clean, count, describe_action, describe_block
 from agentraft_ray.protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ _MARKS = {
     "step_retry": "⟳",
     "step_waiting": "⏸",
     "suspect_cleared": "✓",
+    "action_blocked": "⊘",
     "command_taken": "!",
     "run_parked": "⏸",
     "run_reopened": "⟳",
@@ -183,6 +184,7 @@ def event_line(event: Event) -> str:
         "step_call": event.detail,
         "run_parked": f"waits for {in_words([event.detail])}",
         "command_taken": _without_id(event.detail),
+        "action_blocked": event.detail,
         "suspect_cleared": f"kept, {event.detail}",
     }.get(kind, f"{kind} {event.detail}".rstrip())
     more = ""
@@ -227,6 +229,17 @@ def _row(run: RunSummary) -> tuple[Any, ...]:
     return run.run_id, run.pipeline, run.status, steps, ago(run.updated_at or run.started_at), run.error or run.goal
 
 
+def _print_actions(printer: Printer, view: RunView) -> None:
+    for effect in view.effects:
+        printer.line(f"effect    {describe_action(effect, view.run_id)}")
+    if view.effects_total > len(view.effects):
+        printer.line(f"          and {view.effects_total - len(view.effects):,} more effects")
+    for call in view.blocked:
+        printer.line(f"blocked   {describe_block(call, view.run_id)}")
+    if view.blocked_total > len(view.blocked):
+        printer.line(f"          and {view.blocked_total - len(view.blocked):,} more blocked calls")
+
+
 def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
     printer.line(f"{view.run_id}  {view.status}  {view.pipeline}  {view.committed}/{view.steps} steps")
     printer.line(f"goal      {view.goal}")
@@ -245,10 +258,7 @@ def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
         printer.line(f"decided   already; to resume: agentraft resume {view.run_id}")
     if view.error:
         printer.line(f"error     {view.error}")
-    for effect in view.effects:
-        printer.line(f"effect    {describe_action(effect, view.run_id)}")
-    if view.effects_total > len(view.effects):
-        printer.line(f"          and {view.effects_total - len(view.effects):,} more effects")
+    _print_actions(printer, view)
     printer.line()
     rows = []
     for step in view.steps_shown:

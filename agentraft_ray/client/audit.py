@@ -2,6 +2,8 @@
 verdict about exactly its output and its step's trace, and all outputs and arguments match their digests. Needs no code of the pipeline and
 no cluster.
 
+Every guarded effect must also have started with a passing verdict on exactly its arguments from each of its rules.
+
 It cannot see whether a verifier was right, or whether a log was forged as a whole by someone who can write to the store.
 """
 
@@ -21,6 +23,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 from agentraft_ray.identity import digest
 from agentraft_ray.protocol.records import (
     AttemptRejected,
+    CallRecorded,
     CommandTaken,
     OutputProposed,
     Payload,
@@ -44,7 +47,7 @@ Blob = Callable[[Payload], Awaitable[bytes | None]]
 class AuditReport:
     """What an audit found. `head` = the hash over the whole log, hex; compare it with one that was written down earlier. `verdicts` counts
     passing verdicts of present and former commits by who gave them; `approvals` are those that persons gave; `rollbacks` = those of
-    `RunResult`.
+    `RunResult`. `guarded_effects` counts the starts of effects whose verdicts were checked, and `blocked` the blocked calls.
     """
 
     run_id: str
@@ -58,6 +61,8 @@ class AuditReport:
     rollbacks: int
     approvals: int
     outputs_checked: int
+    guarded_effects: int
+    blocked: int
     verdicts: dict[str, int]
     problems: tuple[str, ...]
 
@@ -138,6 +143,8 @@ class _Findings:
             self.verdicts[record.certificate.verifier] += 1
         elif isinstance(record, CommandTaken) and record.applied and record.kind == "approve":
             self.counts["approvals"] += 1
+        elif isinstance(record, CallRecorded) and record.stage == "began" and record.check is not None:
+            self.counts["guarded"] += 1
 
     def problem(self, index: int, what: str) -> None:
         """Something is wrong with a record."""
@@ -175,6 +182,8 @@ async def _audited(run_id: str, stored: AsyncIterator[bytes], cipher: Cipher, bl
         rollbacks=state.rejected_count + state.rollbacks,
         approvals=found.counts["approvals"],
         outputs_checked=found.counts["outputs"],
+        guarded_effects=found.counts["guarded"],
+        blocked=len(state.blocked),
         verdicts=dict(found.verdicts),
         problems=tuple(found.problems),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal
 
@@ -47,12 +47,13 @@ from agentraft_ray.runtime.commands import is_undecided
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost
-from agentraft_ray.trace import Action, CallStatus
+from agentraft_ray.trace import Action, BlockedAction, CallStatus
 
 __all__ = [
     "CHILD_RUNS_SHOWN_MAX",
     "STEPS_SHOWN_MAX",
     "ActionView",
+    "BlockedView",
     "CostView",
     "EntryView",
     "NodeView",
@@ -200,6 +201,15 @@ class ActionView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class BlockedView(ActionView):
+    """A call that was blocked or refused; see `agentraft_ray.trace.BlockedAction`."""
+
+    rule: str
+    hint: str
+    is_shadow: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RunView(RunSummary):
     """One run in full, but for its log and its outputs. `steps_shown` begins at step `steps_from`.
 
@@ -207,7 +217,7 @@ class RunView(RunSummary):
     to show. `owner_alive` = the run has a coordinator with a live lease. `waits_since` = seconds since the epoch, 0 for one that does not
     wait. `parent` is the id of the run that started this one. `child_waits` are the decisions that waiting child runs need, for at most
     `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run
-    and its child runs.
+    and its child runs, and `blocked` the latest of their `blocked_total` blocked calls.
     """
 
     inputs: Any = None
@@ -229,6 +239,8 @@ class RunView(RunSummary):
     steps_shown: tuple[StepView, ...] = ()
     effects: tuple[ActionView, ...] = ()
     effects_total: int = 0
+    blocked: tuple[BlockedView, ...] = ()
+    blocked_total: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -350,6 +362,8 @@ def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_a
         steps_shown=tuple(_step(fold, standing, waiting, step) for step in range(steps_from, last)),
         effects=tuple(map(_action_view, standing.effects[-MAX_SHOWN_ACTIONS:])),
         effects_total=len(standing.effects),
+        blocked=tuple(map(_blocked_view, standing.blocked[-MAX_SHOWN_ACTIONS:])),
+        blocked_total=len(standing.blocked),
     )
 
 
@@ -364,6 +378,10 @@ def _action_view(action: Action) -> ActionView:
         error=action.error,
         started_at=action.started_at,
     )
+
+
+def _blocked_view(call: BlockedAction) -> BlockedView:
+    return BlockedView(**asdict(_action_view(call)), rule=call.rule, hint=call.hint, is_shadow=call.is_shadow)
 
 
 def _bounded(value: Any) -> Any:

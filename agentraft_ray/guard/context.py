@@ -74,7 +74,7 @@ class _BaseTrace:
     calls: Sequence[TracedCall] = ()
     task: Task = field(default_factory=lambda: Task("", id="guard"))
     reader: Callable[[Read], Any] = Read.run
-    outputs: Mapping[str, Any] = field(default_factory=dict)
+    history: Sequence[tuple[str, Any]] = ()
     _reads: ReadLog = field(default_factory=ReadLog, repr=False, compare=False)
 
     @property
@@ -117,7 +117,7 @@ class GuardTrace(_BaseTrace):
         calls: The earlier calls of the step, in order.
         task: The run's task.
         reader: Performs each `read`, and returns its result or an awaitable. The default calls the function.
-        outputs: The outputs of the earlier steps, by step name.
+        history: The name and output of each earlier step, as in `VerifyInput`.
     """
 
     @overload
@@ -131,7 +131,7 @@ class GuardTrace(_BaseTrace):
         call waits and is then checked again.
 
         Args:
-            fn: A sync or async function, or a framework's tool that wraps one. Its arguments and result must be values that can be stored.
+            fn: A sync or async function, or a framework's tool that wraps one.
             *args: The positional arguments for `fn`.
             **kwargs: The keyword arguments for `fn`.
 

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal, TypeVar, cast, overload
 
 from agentraft_ray.blocking import in_thread, is_async
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard.context import GuardTrace, ReadLog
-from agentraft_ray.guard.permits import requiring_permit
-from agentraft_ray.guard.tools import ToolInfo, describe_tool
+from agentraft_ray.guard.permits import permitted, requiring_permit
+from agentraft_ray.guard.tools import ToolInfo, bind_arguments, describe_tool, function_of, name_of
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import Outage, outage_of
-from agentraft_ray.pipeline import Criticality, Step
+from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Cost, FaultKind, VerdictKind, VerificationResult
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.tracebacks import brief, without_secrets
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, flaw_of
 
-__all__ = ["Guard", "RuleOutcome", "RuleVerdict"]
+__all__ = ["Guard", "RuleOutcome", "RuleVerdict", "blocked_error"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 V = TypeVar("V", bound=Verifier)
@@ -82,7 +83,7 @@ class _Precondition:
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
         reads, arguments = ReadLog(self._is_async), trace.call.arguments
-        own_trace = GuardTrace(trace.call, trace.calls, trace.task, trace.reader, trace.outputs, reads)
+        own_trace = GuardTrace(trace.call, trace.calls, trace.task, trace.reader, trace.history, reads)
         keywords = dict(arguments) if self._takes_all else {name: arguments[name] for name in self.parameters if name in arguments}
         keywords.update(dict.fromkeys(self._trace_parameters, own_trace))
         try:
@@ -124,7 +125,7 @@ class _VerifierRule:
             "The output is the arguments of the proposed call, which has not run yet."
         )
         step = Step(call.name, _proposed_call, goal, Criticality.HIGH, may_be_empty=True)
-        request = VerifyInput(trace.task, step, dict(call.arguments), list(trace.outputs.items()), deadline_s=timeout_s, calls=trace.calls)
+        request = VerifyInput(trace.task, step, dict(call.arguments), trace.history, deadline_s=timeout_s, calls=trace.calls)
         return _from_result(self.name, await ask(self.verifier, request))
 
 
@@ -247,6 +248,40 @@ class Guard:
             raise InvalidConfig(f"a rule must be a function or a Verifier instance, got {rule!r:.100}.")
         return rule
 
+    def check_tools(self, tools: Mapping[str, object]) -> None:
+        """Raise InvalidConfig if the rules do not fit an agent's tools, which are given by the names under which its model calls them."""
+        for name, tool in tools.items():
+            function = function_of(tool)
+            same = (one.name for one in self._tools.values() if _is_same(one.function, function))
+            declared = next(same, name)
+            if name not in self._tools and declared != name:
+                raise InvalidConfig(f"the guard must list the tool {name!r} by that name, got its function {declared!r}. Pass the name.")
+            if name in self._tools and function is not None:
+                self.check_parameters({name: describe_tool(tool).parameters})
+
+    def effect_name(self, name: str, function: Callable[..., Any]) -> str:
+        """Return the effect that ``ctx.once(name, function)`` performs. Raises InvalidConfig unless exactly one effect matches."""
+        candidates = {name, name_of(function) or name}
+        matches = candidates & self._tools.keys()
+        if len(matches) != 1:
+            raise InvalidConfig(
+                f"the function or the name of a guarded effect must match exactly one of the guard's effects {sorted(self._tools)}, "
+                f"got {sorted(candidates)}."
+            )
+        return matches.pop()
+
+    async def run_unrecorded(
+        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], task: Task
+    ) -> Any:
+        """Check and perform an effect for a step that a test calls directly. Raises ActionBlocked unless every rule passes."""
+        tool, arguments = self.effect_name(name, function), bind_arguments(function, args, kwargs)
+        verdicts = await self.check(GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task))
+        if not self._shadow and (objections := [(one.rule, one.hint) for one in verdicts if not one.passed]):
+            raise blocked_error(tool, objections)
+        with permitted(self, tool, arguments):
+            result = function(*args, **kwargs)
+            return await result if inspect.isawaitable(result) else result
+
     def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
         """Raise InvalidConfig if a rule has a parameter that its tool lacks. `tools` has the parameter names by tool, if they are known."""
         for name, rules in self._preconditions.items():
@@ -287,6 +322,18 @@ class Guard:
     def _unique(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
         return next(one for one in (name, *(f"{name} {number}" for number in range(2, len(taken) + 2))) if one not in taken)
+
+
+def blocked_error(tool: str, objections: Sequence[tuple[str, str]]) -> ActionBlocked:
+    """Return the error for a call, given the name and hint of each rule that blocks it."""
+    hint = " ".join(dict.fromkeys(hint for _, hint in objections))
+    message = f"The call of {tool} was blocked and did not run. {hint}"
+    return ActionBlocked(message, call=tool, kind=ActionBlocked.__name__, rule=objections[0][0], hint=hint)
+
+
+def _is_same(declared: Callable[..., Any] | None, function: Callable[..., Any] | None) -> bool:
+    """Return True if `function` is the declared function or a wrapper of it."""
+    return function is not None and declared == inspect.unwrap(function, stop=lambda inner: inner == declared)
 
 
 def _check_parameters(rule: _Precondition, tool: ToolInfo) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ToolInfo", "bind_arguments", "describe_tool", "function_of", "name_of", "schema_defaults"]
+__all__ = ["ToolInfo", "bind_arguments", "describe_schema", "describe_tool", "function_of", "name_of"]
 
 _NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")  # OpenAI Agents, Strands, LangChain and PydanticAI, functions
 _FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")
@@ -23,11 +23,13 @@ class ToolInfo:
         name: The name under which a model calls the tool.
         parameters: The names of its parameters, or None if they are unknown or it accepts any keyword.
         defaults: The default values of its parameters.
+        function: Its Python function, if that is known.
     """
 
     name: str
     parameters: frozenset[str] | None = None
     defaults: Mapping[str, Any] = field(default_factory=dict)
+    function: Callable[..., Any] | None = None
 
 
 def name_of(tool: object) -> str | None:
@@ -50,9 +52,10 @@ def describe_tool(tool: object) -> ToolInfo:
     name = name_of(tool)
     if not name or name == "<lambda>":
         raise InvalidConfig(f"a guarded tool must be a named function, a tool or the name of a tool, got {tool!r:.100}.")
-    signature = _signature(function_of(tool))
+    function = function_of(tool)
+    signature = _signature(function)
     if signature is None:
-        return ToolInfo(name)
+        return ToolInfo(name, function=function)
     parameters = signature.parameters.values()
     is_open = any(one.kind is one.VAR_KEYWORD for one in parameters)
     defaults = {one.name: one.default for one in parameters if one.default is not one.empty}
@@ -61,13 +64,14 @@ def describe_tool(tool: object) -> ToolInfo:
             del defaults[key]
             if not default.is_required() and default.default_factory is None:
                 defaults[key] = default.default
-    return ToolInfo(name, None if is_open else frozenset(signature.parameters), defaults)
+    return ToolInfo(name, None if is_open else frozenset(signature.parameters), defaults, function)
 
 
-def schema_defaults(schema: object) -> dict[str, Any]:
-    """Return the default values in the JSON Schema of a tool's arguments."""
-    properties = schema.get("properties", {}) if isinstance(schema, Mapping) else {}
-    return {name: one["default"] for name, one in properties.items() if isinstance(one, Mapping) and "default" in one}
+def describe_schema(name: str, schema: Mapping[str, Any]) -> ToolInfo:
+    """Return the description of a tool whose arguments have this JSON Schema."""
+    properties = schema.get("properties", {})
+    defaults = {key: one["default"] for key, one in properties.items() if isinstance(one, Mapping) and "default" in one}
+    return ToolInfo(name, frozenset(properties) if properties and not schema.get("additionalProperties") else None, defaults)
 
 
 def bind_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:

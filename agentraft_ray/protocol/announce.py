@@ -9,6 +9,7 @@ from agentraft_ray.protocol.records import (
     AttemptRejected,
     CallRecorded,
     CommandTaken,
+    GuardCheck,
     OwnerClaimed,
     Record,
     RolledBack,
@@ -79,7 +80,19 @@ def _called(record: CallRecorded, position: int) -> list[Announce]:
         return []
     call = CallSummary(record.details.kind, record.details.name, "started" if record.stage == "began" else status_of(record))
     detail = f"{call.kind} {call.name} {call.status}"
-    return [Announce("step_call", record.step, record.attempt, position, 0, detail=detail, at=record.at, summary=call)]
+    announced = [Announce("step_call", record.step, record.attempt, position, 0, detail=detail, at=record.at, summary=call)]
+    if record.check is not None and record.check.is_new_block:
+        announced.append(
+            Announce("action_blocked", record.step, record.attempt, position, 1, detail=_describe_block(record.check), at=record.at)
+        )
+    return announced
+
+
+def _describe_block(check: GuardCheck) -> str:
+    """Name the tool and the rules. Hints are left out, because they may quote arguments."""
+    if check.objections[0].outcome == "refused":
+        return f"{check.tool} was refused by a human"
+    return f"{check.tool} {'would have been' if check.is_shadow else 'was'} blocked by {', '.join(one.rule for one in check.objections)}"
 
 
 def _after_failure(state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool) -> list[Announce]:

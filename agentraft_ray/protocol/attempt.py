@@ -45,13 +45,17 @@ ASKING = frozenset({Phase.PERMIT, Phase.PROBE})
 
 
 class RunningEffect(msgspec.Struct, gc=False, eq=False):
-    """An effect that the execution `call` has begun and not finished. If that execution ends first, the run waits for it until `due`."""
+    """An effect that the execution `call` has begun and not finished. If that execution ends first, the run waits for it until `due`.
+
+    `guarded_path` is its path in the journal if it has a guard, or else None.
+    """
 
     call: int
     step: int
     lineage: int
     attempt: int
     due: float | None = None
+    guarded_path: bytes | None = None
 
 
 class Attempt(msgspec.Struct, gc=False, eq=False):

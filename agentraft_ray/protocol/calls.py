@@ -31,7 +31,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         for path in paths.get(name, (b"",))
     )
     entries = () if journal is None else journal.to_replay()
-    return Replay(entries, effects, state.history(attempt.step).feedback, bool(attempt.away_since))
+    questions = (*state.questions.get(attempt.step, ()), *(() if journal is None else journal.answers))
+    feedback = state.history(attempt.step).feedback
+    return Replay(entries, effects, feedback, bool(attempt.away_since), questions, state.blocks.get(attempt.step, ()))
 
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
@@ -45,14 +47,15 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         if made.stage == "began":
             if short is not None or made.kind == "call":  # a plain call only checks the budget and reads the trace
                 break
-            known = _already_begun(run, attempt, made, reply)
+            known = _already_begun(run, attempt, made, reply) or _held_by_guard(run, attempt, event.call.number, made, reply)
             if known is not None:
                 reply = known
                 continue
         _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, made), cost)
         attempt.cost, attempt.booked, cost = attempt.cost + cost, attempt.booked + cost, FREE
         if made.kind == "effect" and made.stage == "began":
-            run.running_effects[made.id] = RunningEffect(event.call.number, attempt.step, attempt.lineage, attempt.number)
+            path = None if made.check is None else made.path
+            run.running_effects[made.id] = RunningEffect(event.call.number, attempt.step, attempt.lineage, attempt.number, None, path)
         elif attempt.away_since and made.stage == "ended" and made.error is None:
             outage.ended(run, attempt)
     attempt.cost = attempt.cost + cost
@@ -81,6 +84,20 @@ def _already_begun(run: Run, attempt: Attempt, made: InnerCall, reply: CallAckno
     if effect is None or (effect.position == made.restarts and not is_running):
         return None
     return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
+
+
+def _held_by_guard(run: Run, attempt: Attempt, call: int, made: InnerCall, reply: CallAcknowledged) -> CallAcknowledged | None:
+    """Return the reply for a guarded effect that must wait for another one or lacks verdicts, or None if it may begin.
+
+    An effect does not wait for the guarded effects that enclose it.
+    """
+    if made.check is None:
+        return None
+    for other in run.running_effects.values():
+        path = other.guarded_path
+        if other.step == attempt.step and path is not None and not (other.call == call and made.path.startswith(path)):
+            return replace(reply, is_running=True)
+    return None if made.check.allows(made.arguments) else replace(reply, needs_verdicts=True)
 
 
 def _confirmed_once(run: Run, made: InnerCall) -> InnerCall:
@@ -127,6 +144,7 @@ def _record(run: Run, step: int, lineage: int, number: int, made: InnerCall, cos
             made.state,
             made.details and _stored_details(run, made.details),
             made.is_generated,
+            made.check,
         )
     )
 

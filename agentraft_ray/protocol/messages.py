@@ -13,7 +13,18 @@ import msgspec
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.outages import Outage
 from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import CallDetails, CallKind, CallStage, Certificate, ErrorInfo, Payload, Question, Record, Wait
+from agentraft_ray.protocol.records import (
+    CallDetails,
+    CallKind,
+    CallStage,
+    Certificate,
+    ErrorInfo,
+    GuardCheck,
+    Payload,
+    Question,
+    Record,
+    Wait,
+)
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
 from agentraft_ray.trace import TraceKind
 
@@ -108,6 +119,7 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     restarts: int = -1
     details: CallDetails | None = None
     is_generated: bool = False
+    check: GuardCheck | None = None
 
 
 class StepCalled(_Event, frozen=True):
@@ -234,12 +246,16 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         effects: The effects that the step has requested in this run, once for each path that requested them.
         feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do not change it.
         is_probing: Whether this execution checks if an outage is over.
+        questions: The ids of the step's questions that are open or answered.
+        blocks: See `RunState.blocks`.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
     effects: tuple[KnownEffect, ...] = ()
     feedback: tuple[int, str] | None = None
     is_probing: bool = False
+    questions: tuple[bytes, ...] = ()
+    blocks: tuple[bytes, ...] = ()
 
 
 class RunStep(_Event, frozen=True):
@@ -285,13 +301,14 @@ class CallAcknowledged(_Event, frozen=True):
     Attributes:
         position: The log position of the latest record of an effect that had already begun, or -1 if the effect may run now.
         is_over: Whether that effect has a result.
-        is_running: Whether another step or an earlier attempt is still running that effect.
+        is_running: Whether another step or an earlier attempt is still running that effect, or another guarded effect of this step.
         answer: The answer to a question, if there is one.
         budget: The budget for a child run, or None for no limit.
         used: The cost of that child run that has already been charged.
         is_abandoned: Whether the step must stop.
         is_budget_spent: Whether the step must report the start of its next call, because the run's budget may not allow it.
         trace: The log positions of the step's trace, in reply to the start of a plain call.
+        needs_verdicts: Whether the effect has not begun because its guard must pass it first.
     """
 
     number: int
@@ -304,6 +321,7 @@ class CallAcknowledged(_Event, frozen=True):
     is_abandoned: bool = False
     is_budget_spent: bool = False
     trace: tuple[int, ...] = ()
+    needs_verdicts: bool = False
 
 
 class CancelAttempt(_Event, frozen=True):

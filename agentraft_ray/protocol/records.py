@@ -34,6 +34,8 @@ __all__ = [
     "CommandTaken",
     "CostBooked",
     "ErrorInfo",
+    "GuardCheck",
+    "GuardVerdict",
     "OutputProposed",
     "OwnerClaimed",
     "Payload",
@@ -293,6 +295,61 @@ class CallDetails(_Value, frozen=True):
     has_actions: bool = False
 
 
+class GuardVerdict(_Value, frozen=True):
+    """The verdict of one rule of a guard.
+
+    Attributes:
+        rule: The name of the rule, or "" for an approval that the agent's framework requested.
+        outcome: See `RuleVerdict`. After an abstention, a human has "approved" or "refused" the call.
+        arguments: The digest of the arguments that the verdict is about.
+        hint: The reason why the call did not pass.
+        question: The id of the question that the human answered.
+    """
+
+    rule: str
+    outcome: Literal["pass", "block", "error", "abstain", "unavailable", "approved", "refused"]
+    arguments: bytes
+    hint: str = ""
+    question: bytes = b""
+
+
+class GuardCheck(_Value, frozen=True):
+    """The verdicts on a call of `tool`, which needs one from each of `rules`.
+
+    Attributes:
+        is_shadow: Whether the verdicts are only recorded.
+        is_copy: Whether an earlier record has the same check, so that this one does not count again.
+    """
+
+    tool: str
+    rules: tuple[str, ...]
+    verdicts: tuple[GuardVerdict, ...] = ()
+    is_shadow: bool = False
+    is_copy: bool = False
+
+    def allows(self, arguments: bytes) -> bool:
+        """Return True if an effect may start with the arguments that have this digest."""
+        valid = [one for one in self.verdicts if one.arguments == arguments and (self.is_shadow or one.outcome in ("pass", "approved"))]
+        return len(valid) == len(self.verdicts) and {one.rule for one in valid} == set(self.rules)
+
+    @property
+    def objections(self) -> list[GuardVerdict]:
+        """The verdicts that stop the call. In shadow mode, those that would have stopped it or passed it to a human."""
+        return [
+            one for one in self.verdicts if one.outcome in ("block", "error", "refused") or (self.is_shadow and one.outcome == "abstain")
+        ]
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the call was blocked or refused."""
+        return not self.is_shadow and bool(self.objections)
+
+    @property
+    def is_new_block(self) -> bool:
+        """Whether this is the first record of a blocked or refused call, or of a call that shadow mode would have blocked."""
+        return not self.is_copy and bool(self.objections)
+
+
 class CallRecorded(_Record, frozen=True, tag="called.2"):
     """An event in the journal of a running step.
 
@@ -310,6 +367,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         state: A snapshot of an agent's per-run state, if the call changed it.
         details: How the call appears in the trace, or None if it is internal to an adapter.
         is_generated: Whether the call is a model call, contains one, or spent tokens.
+        check: The verdicts with which a guarded effect started, or which blocked this call.
     """
 
     step: int
@@ -334,6 +392,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     state: bytes | None = None
     details: CallDetails | None = None
     is_generated: bool = False
+    check: GuardCheck | None = None
 
     @property
     def payloads(self) -> list[Payload]:

@@ -29,6 +29,7 @@ from agentraft_ray.protocol.records import (
     Certificate,
     CommandTaken,
     CostBooked,
+    GuardCheck,
     OutputProposed,
     OwnerClaimed,
     Payload,
@@ -113,6 +114,8 @@ class RunState:
         "approved",
         "approved_to_run",
         "attempts_started",
+        "blocked",
+        "blocks",
         "booked",
         "charged",
         "children",
@@ -183,6 +186,9 @@ class RunState:
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}  # step -> the latest entry of each effect that it has started
         self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
+        self.blocked: tuple[int, ...] = ()  # the positions of all blocked and refused calls, including those of shadow mode
+        # step -> one entry per call that counts toward its limit: the id of the guard's question that a human refused, or else b""
+        self.blocks: dict[int, tuple[bytes, ...]] = {}
         self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
         self.attempts_started = 0
         self.cost = FREE
@@ -233,8 +239,8 @@ class RunState:
 
     @property
     def may_have_actions(self) -> bool:
-        """Whether the run has started an effect or a child run."""
-        return bool(self.effects or self.children)
+        """Whether the run has started an effect or a child run, or a call was blocked."""
+        return bool(self.effects or self.children or self.blocked)
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
         """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
@@ -392,6 +398,7 @@ class RunState:
     def _forget_attempts(self, step: int) -> None:
         """What a committed step no longer needs: its inner calls, its questions, and the long texts about its failures."""
         self.journals.pop(step, None)
+        self.blocks.pop(step, None)
         self.questions.pop(step, None)
         history = self.histories.get(step)
         if history is not None:
@@ -475,6 +482,8 @@ class RunState:
             self._check_attempt(record.step, record.lineage, record.attempt)
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
+        if record.check is not None:
+            self._checked(record, record.check)
         entry = entry_of(record, self.index)
         self.has_generated |= record.is_generated
         if is_effect and record.stage not in ("reused", "waived"):
@@ -489,6 +498,14 @@ class RunState:
             self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
             self._book_part(record.step, record.attempt, record.cost)
         self._progress(record.at)
+
+    def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
+        if record.kind == "effect" and not check.allows(record.arguments):
+            self._refuse(f"the effect {check.tool!r} started without a passing verdict on its arguments from each rule of its guard")
+        if check.is_new_block:
+            self.blocked += (self.index,)
+            if check.is_blocked:
+                self.blocks[record.step] = (*self.blocks.get(record.step, ()), check.objections[0].question)
 
     def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
         known = self.effects.get(record.id)
@@ -560,7 +577,7 @@ class RunState:
             self._status[step] = 0
             self.ready.discard(step)
             self.committed_traces.pop(step, None)
-            for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked):
+            for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked, self.blocks):
                 forgotten.pop(step, None)
         self._made_from.clear()
         gone = set(cone)
@@ -636,6 +653,7 @@ class RunState:
                 self._refuse(f"step {step} is not ready to run")
             history = self.histories.setdefault(step, StepHistory())
             history.start_anew()
+            self.blocks.pop(step, None)
             self._rewind_journal(step)
             self.approved.pop(step, None)
             if self.proposed.pop(step, None) is not None:  # that attempt is over

@@ -47,6 +47,8 @@ EMPTY_TRACE = Trace()
 
 def status_of(record: CallRecorded) -> CallStatus:
     """Return the status of a call whose latest record is `record`."""
+    if record.check is not None and record.check.is_blocked:
+        return "refused" if record.check.objections[0].outcome == "refused" else "blocked"
     if record.stage == "cancelled" or (record.stage == "void" and record.error is None):
         return "cancelled"
     if record.stage in ("began", "interrupted"):

@@ -17,7 +17,7 @@ from agentraft_ray.protocol.records import CallRecorded, Payload, decode_record
 from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.protocol.trace import status_of
 from agentraft_ray.runtime.journal.recording import decode_view
-from agentraft_ray.trace import Action, TracedCall
+from agentraft_ray.trace import Action, BlockedAction, TracedCall
 
 __all__ = ["CallReader", "build_trace"]
 
@@ -70,6 +70,25 @@ def _action(record: CallRecorded, run_id: str, step: str) -> Action:
     return Action(**{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step)
 
 
+def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
+    assert record.check is not None
+    call, objections = _traced_call(record, 0, is_repeat=False), record.check.objections
+    hint = " ".join(dict.fromkeys(verdict.hint for verdict in objections))
+    return BlockedAction(
+        kind=call.kind,
+        name=call.name,
+        arguments=call.arguments,
+        status="refused" if call.status == "refused" else "blocked",
+        error=hint,
+        started_at=call.started_at,
+        run_id=run_id,
+        step=step,
+        rule=objections[0].rule,
+        hint=hint,
+        is_shadow=record.check.is_shadow,
+    )
+
+
 def _data(payload: Payload) -> bytes:
     assert payload.data is not None
     return payload.data
@@ -88,8 +107,8 @@ class CallReader:
         return build_trace(await self.records(positions))
 
     async def actions(self, state: RunState) -> list[Action]:
-        """Return the effects of the run and of its descendants, in the order in which they started. `state` is the run's state."""
-        actions: list[Action] = []
+        """Return the effects and blocked calls of the run and its descendants, in the order in which they started."""
+        actions: list[Action] = [_blocked(one, self._run_id, state.plan.name(one.step)) for one in await self.records(state.blocked)]
         children = dict.fromkeys(state.children, "")  # those that are unfinished or have failed, with the step where it is known
         for record in await self.records(sorted(effect.position for effect in state.effects.values())):
             if record.details is None:

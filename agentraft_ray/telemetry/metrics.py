@@ -13,7 +13,9 @@ from agentraft_ray.protocol.plan import Plan
 from agentraft_ray.protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallRecorded,
     CostBooked,
+    GuardCheck,
     Record,
     RolledBack,
     RunFinished,
@@ -80,6 +82,15 @@ ATTEMPTS_REJECTED = _counter("attempts_rejected", "outputs that were judged bad,
 ATTEMPTS_FAILED = _counter("attempts_failed", "attempts without an output, by cause: raised, timed_out ...", "pipeline", "step", "cause")
 ROLLBACKS = _counter("rollbacks", "committed steps that were rolled back, with their dependents", "pipeline")
 SUSPECTS_CLEARED = _counter("suspects_cleared", "accused steps that were confirmed when they were judged again", "pipeline")
+ACTIONS_BLOCKED = _counter(
+    "actions_blocked",
+    "calls that a guard or a human stopped, by outcome: block, error, refused, shadow",
+    "pipeline",
+    "step",
+    "tool",
+    "rule",
+    "outcome",
+)
 TOKENS = _counter("tokens", "model tokens used", "pipeline")
 USD = _counter("usd", "US dollars spent, where prices are known", "pipeline")
 
@@ -128,6 +139,7 @@ METRICS: Final[tuple[Metric, ...]] = (
     ATTEMPTS_FAILED,
     ROLLBACKS,
     SUSPECTS_CLEARED,
+    ACTIONS_BLOCKED,
     TOKENS,
     USD,
     VERDICTS,
@@ -312,7 +324,7 @@ class PipelineCounter:
         self._step_seconds: list[Distribution | None] = [None] * plan.width
         self._verdict_seconds: list[Distribution | None] = [None] * plan.width
 
-    def note(self, state: RunState, record: Record) -> None:
+    def note(self, state: RunState, record: Record) -> None:  # noqa: C901 - one case per record
         """A record was appended to the log of a run; `state` is the run's state after it."""
         if type(record) is StepCommitted:  # most are
             step = record.certificate.step % self._width
@@ -332,6 +344,10 @@ class PipelineCounter:
             case AttemptFailed():
                 meter.add(ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause)
                 self._bill(record.cost)
+            case CallRecorded(check=GuardCheck(is_new_block=True) as check):
+                first = check.objections[0]
+                outcome = "shadow" if check.is_shadow else first.outcome
+                meter.add(ACTIONS_BLOCKED, 1, *self._labels[record.step % self._width], check.tool, first.rule, outcome)
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
                 self._bill(record.cost)

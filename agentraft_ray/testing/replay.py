@@ -154,4 +154,5 @@ def _journal_records(entry: AppendEntry) -> list[CallRecorded]:
 
 
 def _finished(records: list[CallRecorded]) -> list[str]:
-    return [record.name for record in records if record.stage == "ended"]
+    """Return the names of the finished calls, except the reads of guards, which are not delivered and run again in each check."""
+    return [record.name for record in records if record.stage == "ended" and (record.is_delivered or record.kind != "call")]

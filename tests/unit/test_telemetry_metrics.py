@@ -105,7 +105,7 @@ async def test_repeats_of_a_block_share_a_label_and_no_label_names_a_run(meter: 
 
 
 def test_every_label_is_one_that_has_few_values() -> None:
-    allowed = {"pipeline", "step", "outcome", "reason", "error_class", "cause", "verdict", "role"}
+    allowed = {"pipeline", "step", "outcome", "reason", "error_class", "cause", "verdict", "role", "tool", "rule"}
     assert {label for metric in METRICS for label in metric.labels} <= allowed
     names = [metric.name for metric in METRICS]
     assert len(names) == len(set(names))

@@ -4,6 +4,8 @@
     call           how one call runs, is recorded and is replayed
     execution      one execution of a step: recording and replaying outcomes, outages and suspension
     effects        effects and child runs, which must not run twice
+    guarded_effects  effects that must pass the rules of a guard
+    gate           the order of guarded effects, and the limit on blocks
     questions      questions and the validation of their answers
     recording      the arguments and results that the trace of a step shows
     scopes         the paths that identify calls

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
-from agentraft_ray.errors import CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
+from agentraft_ray.errors import ActionBlocked, CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
 from agentraft_ray.outages import Outage
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.protocol.messages import InnerCall
@@ -27,9 +27,10 @@ from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
-__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState"]
+__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
 
 _MAX_ERROR_CHARS = 4_000
+_FAILURES: dict[str, type[CallFailed]] = {kind.__name__: kind for kind in (CallRejected, ActionBlocked)}
 
 
 class TrackedState(Protocol):
@@ -295,11 +296,16 @@ class StepCall:
         if outcome.error is None:
             self.execution.note_success(self.spec.public_name, is_live=False)
             return decode_output(outcome.data, PastType(self.spec.output_type))
-        kind = CallRejected if outcome.error.kind == CallRejected.__name__ else CallFailed
+        kind = _FAILURES.get(outcome.error.kind, CallFailed)
         failure = kind(outcome.error.message, **outcome.error.fields)
         assert outcome.cause is not None
         self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data))
         raise failure from outcome.cause
+
+
+def history_of(ctx: StepContext) -> Sequence[tuple[str, Any]]:
+    """Return the outputs of the earlier steps as verifiers receive them."""
+    return ctx.outputs.history() if isinstance(ctx.outputs, AncestorOutputs) else list(ctx.outputs.items())
 
 
 async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
@@ -320,7 +326,7 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         ctx.task,
         Step(spec.name, as_step),
         output,
-        ctx.outputs.history() if isinstance(ctx.outputs, AncestorOutputs) else list(ctx.outputs.items()),
+        history_of(ctx),
         ctx.attempt,
         limits.verifier_timeout_s,
         calls=await call.execution.trace(),

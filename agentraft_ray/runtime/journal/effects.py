@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
+from agentraft_ray.guard import Guard
 from agentraft_ray.identity import digest_of_parts
 from agentraft_ray.outages import Outage
 from agentraft_ray.pipeline import Pipeline, Task
@@ -27,11 +28,27 @@ from agentraft_ray.runtime.outputs import OutputType
 from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import Cost, FaultKind
 
-__all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "request_answer"]
+__all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "GuardedAction", "request_answer"]
 
 _MAX_NAME_CHARS = 200
 _POLL_S = 0.1  # between checks on an effect that another call is running
 _NOT_SENT = (FaultKind.CONNECTION, FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.AUTH, FaultKind.BAD_REQUEST)
+
+
+@dataclass(frozen=True, slots=True)
+class GuardedAction:
+    """A call as its guard sees it.
+
+    Attributes:
+        tool: The name under which the guard knows the function.
+        arguments: The arguments that the function will receive, by parameter name.
+        parameters: The names of all its parameters, if they are known.
+    """
+
+    guard: Guard
+    tool: str
+    arguments: Mapping[str, Any]
+    parameters: Collection[str] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,12 +60,14 @@ class EffectSpec:
         is_idempotent: Whether it is safe to run again when its outcome is unknown.
         retries_failure: Whether it may run again after an error, if it is requested at another path or the journal was discarded.
         lost_result: The result that step code receives if a human confirms an effect whose result was not recorded.
+        action: The call as its guard sees it, or None if it has no guard.
     """
 
     id: bytes
     is_idempotent: bool = False
     retries_failure: bool = False
     lost_result: Any = None
+    action: GuardedAction | None = None
 
 
 async def request_answer(execution: Execution, scope: Scope, question_id: bytes, question: Question) -> str:
@@ -173,9 +192,13 @@ class EffectCall(_RunOnce):
     async def produce(self) -> CallOutcome:
         """See `StepCall.produce`."""
         await self.check_course()
+        return await self.perform()
+
+    async def perform(self) -> CallOutcome:
+        """Run the effect, or deliver the outcome of its earlier execution."""
         execution, backoff, restarts = self.execution, Backoff(), -1
         while True:
-            result = await self.bridge.shielded(self._begin_and_run(restarts), lambda: execution.is_closed or not self._is_delivering)
+            result = await self.start(restarts)
             restarts = -1
             if isinstance(result, CallOutcome):
                 if result.outage is None:
@@ -188,12 +211,16 @@ class EffectCall(_RunOnce):
                 await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
             else:
                 record = await self.bridge.on_host(execution.read(result.position))
-                outcome = await self._resolve(record, result)
+                outcome = await self.resolve(record, result)
                 if outcome is not None:
                     return outcome
                 restarts = result.position
 
-    async def _resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
+    async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
+        """Try to run the effect once. Return the reply of the run's owner instead if it may not begin now."""
+        return await self.bridge.shielded(self._begin_and_run(restarts), lambda: self.execution.is_closed or not self._is_delivering)
+
+    async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
         """Return the outcome of an effect that has begun before, or None if it may run again."""
         effect, name = self.effect, self.spec.name
         if record.arguments != self.spec.arguments:
@@ -226,8 +253,9 @@ class EffectCall(_RunOnce):
             reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
             if reply is None:
                 return await bridge.on_host(execution.stop())
-            if reply.position >= 0:
+            if reply.position >= 0 or reply.is_running:
                 return reply
+            assert not reply.needs_verdicts
             if self.is_cancelled or execution.is_closed:
                 await bridge.on_host(execution.write(self.event("void" if restarts < 0 else "interrupted")))
                 if self.is_cancelled:
@@ -340,5 +368,5 @@ class ChildCall(_RunOnce):
         self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
-        self.details = self.details and replace(self.details, has_actions=bool(result.effects))
+        self.details = self.details and replace(self.details, has_actions=bool(result.effects or result.blocked))
         return result

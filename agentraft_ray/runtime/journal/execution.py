@@ -146,6 +146,7 @@ class Execution:
         self._open: dict[Scope, int] = {}  # calls in progress, with the number of tasks that work on each
         self._running: set[Scope] = set()  # calls whose function is running
         self._paused: dict[Scope, Pause] = {}
+        self._turns: dict[Scope, asyncio.Future[None]] = {}  # of the calls that wait in a queue behind other calls
         self._waits: set[asyncio.Future[None]] = set()
         self._queue: deque[_Write] = deque()
         self._writer: asyncio.Task[None] | None = None
@@ -295,7 +296,7 @@ class Execution:
         """Return `event` as the outcome that step code receives for the call `scope`."""
         turns = (outer for outer in scope.lineage() if outer.is_turn)
         is_pinned = scope.is_pinned or any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
-        return replace(event, path=scope.path, is_delivered=True, is_pinned=is_pinned)
+        return replace(event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned)
 
     async def write(self, event: InnerCall) -> CallAcknowledged | None:
         """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop."""
@@ -481,6 +482,14 @@ class Execution:
         with nullcontext() if is_ours else self._owner.clock_stopped():
             await self.sleep(delay_s)
 
+    def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
+        """Return the future on which a call waits for other calls. While it is pending, the call does not prevent a suspension."""
+        turn = self._turns[scope] = self._new_wait()
+        turn.add_done_callback(lambda _: self._turns.pop(scope, None))
+        if self._paused:
+            self._consider_suspending()
+        return turn
+
     async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
         """Block a call until the step is suspended, which happens when all its other calls have finished or are blocked too."""
         self._paused[scope] = pause
@@ -549,7 +558,8 @@ class Execution:
 
     def _suspend_if_idle(self) -> None:
         may_starve = any(call.holds_thread for call in self._paused)  # a queued call may never receive a thread
-        if not self._paused or not all(call in self._paused or (may_starve and call.is_queued) for call in self._innermost_calls()):
+        active = self._innermost_calls() - self._paused.keys() - {call for call, turn in self._turns.items() if not turn.done()}
+        if not self._paused or not all(may_starve and call.is_queued for call in active):
             return
         if self._writer is not None:
             self._consider_suspending()
@@ -578,4 +588,5 @@ def _as_reused(record: CallRecorded) -> InnerCall:
         state=record.state,
         details=record.details,
         is_generated=record.is_generated,
+        check=record.check and replace(record.check, is_copy=True),
     )

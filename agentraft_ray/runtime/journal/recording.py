@@ -27,6 +27,7 @@ __all__ = [
     "TraceSpec",
     "bound_arguments",
     "decode_view",
+    "encode_leniently",
     "encode_view",
     "payload_of",
     "tolerating_errors",
@@ -152,6 +153,12 @@ def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
 
 
 _cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
+
+
+def encode_leniently(value: Any, max_bytes: int) -> bytes:
+    """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if it is too large, become a note."""
+    data = _encode(value)
+    return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
 
 
 def encode_view(view: Any, output: bytes) -> Payload | None:

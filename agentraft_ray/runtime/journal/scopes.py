@@ -27,6 +27,8 @@ class Scope:
         parent: The enclosing node, or None for the step.
         is_turn: Whether the calls in this scope stay together when the journal is rewound to an effect.
         is_effect: Whether this is an effect in flight.
+        is_guarded: Whether this is an effect that has a guard.
+        is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never replayed.
         is_pinned: Whether this node was open while an effect ran.
         is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
         is_queued: Whether this call is waiting for a thread.
@@ -41,7 +43,9 @@ class Scope:
         "cost",
         "holds_thread",
         "is_effect",
+        "is_fresh",
         "is_generated",
+        "is_guarded",
         "is_pinned",
         "is_queued",
         "is_sequential",
@@ -55,6 +59,8 @@ class Scope:
         self.parent = parent
         self.is_turn = is_turn
         self.is_effect = False
+        self.is_guarded = False
+        self.is_fresh = False
         self.is_pinned = False
         self.is_sequential = True
         self._open_calls = 0
@@ -102,6 +108,8 @@ class Scope:
         """Note that a model has contributed to the result of this node, and therefore to those of its ancestors."""
         for scope in self.lineage():
             scope.is_generated = True
+            if scope.is_fresh:  # a guard's model does not contribute to the result of the effect
+                return
 
     def charge(self, cost: Cost) -> None:
         """Attribute usage to the innermost traced call."""
@@ -112,6 +120,11 @@ class Scope:
                 if scope.cost is not None:
                     scope.cost += Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
                     return
+
+    @property
+    def is_in_guard(self) -> bool:
+        """Whether this node is part of a guard's check."""
+        return any(scope.is_fresh for scope in self.lineage())
 
     def lineage(self) -> Iterator[Scope]:
         """Yield this scope and then its ancestors."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -11,16 +12,20 @@ from msgspec.structs import replace
 
 from agentraft_ray.checkpoint.codec import Codec, encode_output
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, NonRetryableError, OutputNotEncodable
+from agentraft_ray.guard import Guard
+from agentraft_ray.guard.tools import bind_arguments
 from agentraft_ray.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray.pipeline import Pipeline, StepContext, Task
 from agentraft_ray.protocol.messages import InnerCall, Replay
-from agentraft_ray.protocol.records import CallRecorded, Question
+from agentraft_ray.protocol.records import CallDetails, CallRecorded, GuardCheck, GuardVerdict, Question
 from agentraft_ray.runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
 from agentraft_ray.runtime.import_paths import module_name
 from agentraft_ray.runtime.journal.bridges import AttemptOver, Bridge
 from agentraft_ray.runtime.journal.call import CallOutcome, CallSpec, StepCall
-from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, request_answer
+from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectHistory, EffectSpec, GuardedAction, request_answer
 from agentraft_ray.runtime.journal.execution import Execution
+from agentraft_ray.runtime.journal.gate import Gate
+from agentraft_ray.runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
 from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
 from agentraft_ray.runtime.journal.recording import TraceSpec, bound_arguments
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
@@ -60,6 +65,7 @@ class StepJournal:
         self._restriction = restriction
         self._ctx = execution.host.ctx
         self._history = EffectHistory(execution, replay.effects)
+        self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._count = 0
 
@@ -101,19 +107,26 @@ class StepJournal:
         )
         return self.invoke(self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec)
 
-    def once(self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool) -> Any:
+    def once(
+        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: Guard | None
+    ) -> Any:
         """See `StepContext.once`."""
         name, ctx = _checked_name(name), self._ctx
         key = {"idempotency_key": idempotency_key(ctx.keys_of or ctx.run_id, f"effect {name}", 0)} if keyed else {}
-        arguments = digest_of_arguments((args, dict(kwargs)), name)
+        arguments, action = digest_of_arguments((args, dict(kwargs)), name), None
+        if guard is not None:
+            if not isinstance(guard, Guard):
+                raise TypeError(f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with guard.before().")
+            args, kwargs = copy.deepcopy((args, dict(kwargs)))  # the caller cannot change them after the rules have seen them
+            action = GuardedAction(guard, guard.effect_name(name, fn), bind_arguments(fn, args, {**kwargs, **key}))
         spec = CallSpec(
             name=name,
             fn=functools.partial(fn, *args, **kwargs, **key),
             arguments=arguments,
             output_type=_type_of(fn),
-            trace=_trace_of("effect", name, fn, args, kwargs),
+            trace=_trace_of("effect", name if action is None else action.tool, fn, args, kwargs),
         )
-        effect = EffectSpec(id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed)
+        effect = EffectSpec(id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed, action=action)
         return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
     def run(self, pipeline: Pipeline, task: Task, returns: object) -> Any:
@@ -153,16 +166,30 @@ class StepJournal:
         if effect is None:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.name!r}")
-        return self._start(functools.partial(EffectCall, effect=effect, history=self._history), scope, spec)
+        kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
+        return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
 
-    def question(self, parent: Scope, question: Question, form: AnswerForm | None, key: bytes, *, known: str | None = None) -> Any:
-        """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded as the answer and no human is asked."""
+    def question(
+        self,
+        parent: Scope,
+        question: Question,
+        form: AnswerForm | None,
+        key: bytes,
+        *,
+        known: str | None = None,
+        approves: TraceSpec | None = None,
+    ) -> Any:
+        """Return the answer to a question, parsed with `form`. If `known` is given, it is recorded as the answer and no human is asked.
+
+        `approves` describes the call that the question is about. The answer "no" is then recorded as the refusal of that call.
+        """
         self._check_unrestricted("ask a question")
         scope = parent.child(b"question", question.text.encode(), key, *map(str.encode, question.options))
         trace = TraceSpec("question", "ask", lambda: {"question": question.text}) if known is None else None
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
-        return self._start(functools.partial(_QuestionCall, question_id, question, form, known), scope, spec)
+        kind = _QuestionCall if approves is None else functools.partial(_ApprovalCall, approves, self._gate)
+        return self._start(functools.partial(kind, question_id, question, form, known), scope, spec)
 
     def skip_to(self, path: bytes, within: Scope) -> Any:
         """Let the step request the recorded outcome at `path` before the earlier outcomes inside `within`.
@@ -218,6 +245,8 @@ class StepJournal:
     def _check_unrestricted(self, action: str) -> None:
         if self._restriction:
             raise InvalidPipeline(f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do that in another step.")
+        if self.scope.is_in_guard:
+            raise InvalidPipeline(f"a rule of a guard must only read, so it cannot {action}. To ask a human, let it abstain.")
 
 
 class _QuestionCall(StepCall):
@@ -254,6 +283,25 @@ class _QuestionCall(StepCall):
             except ValueError as error:
                 self._id = digest_of_parts(self._id, answer.encode())[:16]
                 question = replace(question, text=self._question.text + plain_text(f" ({answer!r:.100} is not valid: {error})"))
+
+
+class _ApprovalCall(_QuestionCall):
+    """A question about a tool call. A refusal appears in the trace as that call, and counts like a block."""
+
+    def __init__(self, call: TraceSpec, gate: Gate, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._call = call
+        self._gate = gate
+
+    async def deliver(self, event: InnerCall) -> None:
+        if event.data == encode_output("no"):
+            call = self._call
+            self.details = CallDetails(
+                call.kind, call.name, self.execution.arguments.encode(call.name, call.arguments()), error=REFUSAL_HINT
+            )
+            event = replace(event, check=GuardCheck(call.name, (), (GuardVerdict("", "refused", b"", REFUSAL_HINT),)))
+            await self._gate.count_block(self, event)
+        await super().deliver(event)
 
 
 def journal_of(ctx: StepContext) -> StepJournal:

@@ -57,6 +57,7 @@ class Interpreter:
         self.ctx = ctx
         self.history = self.world.history(ctx.run_id)
         self.trace = self.history.start()
+        self._guard = self.world.verdicts and self.world.verdicts.guard_for(self)
         self._execution = ctx.host.journal.execution
 
     @property
@@ -149,7 +150,7 @@ class Interpreter:
         async def function(idempotency_key: str | None = None) -> str:
             return await self.world.services.perform(self, node.name, idempotency_key)
 
-        return await self._entry(node, key, seen, lambda: self.ctx.once(node.name, function, keyed=is_keyed))
+        return await self._entry(node, key, seen, lambda: self.ctx.once(node.name, function, keyed=is_keyed, guard=self._guard))
 
     async def _question(self, node: Node, frame: _Frame, seen: str) -> str:
         text = f"{node.name}({seen if node.varies else ''})"
@@ -191,14 +192,14 @@ class Interpreter:
             return
         self.world.note("receive", self.ctx.run_id, request.context, request.key, outcome)
         self.world.seen["cancellation" if outcome == CANCELLED else f"outcome of {request.kind}"] += 1
-        if outcome.startswith("error") and not TOKEN.search(outcome) and "'run.1." not in outcome:
+        if outcome.startswith("error") and not TOKEN.search(outcome) and "'run.1." not in outcome and "refused it" not in outcome:
             self.world.fail("an outage is not an outcome" if "unavailable" in outcome else "only functions fail", outcome)
         self.history.received(request, outcome)
 
     # --- agents --------------------------------------------------------------------------------------------------------------
 
     async def _agent(self, node: Node, frame: _Frame, seen: str) -> str:
-        run, key, failures = AgentRun(self.ctx, node.name), frame.next_key(node.name), list[Key]()
+        run, key, failures = AgentRun(self.ctx, node.name, guard=self._guard), frame.next_key(node.name), list[Key]()
         messages = ""
         for number, tools in enumerate((*node.blocks, ())):
             turn, turn_key = run.next_turn(), (*key, f"turn {number} {_mix(sorted(failures))}")

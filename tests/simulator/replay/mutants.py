@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
 
 from agentraft_ray.agents.agent_run import Turn
+from agentraft_ray.guard import Guard, RuleVerdict
 from agentraft_ray.protocol import calls, outage
 from agentraft_ray.protocol.journal import Journal
 from agentraft_ray.protocol.messages import InnerCall
-from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, CallsForgotten, OwnerClaimed, RolledBack, RunReopened
+from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, CallsForgotten, GuardCheck, OwnerClaimed, RolledBack, RunReopened
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.protocol.state import _APPLY, RunState
 from agentraft_ray.runtime import step_runner
@@ -25,6 +27,8 @@ from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray.runtime.journal.delivery import DeliveryOrder
 from agentraft_ray.runtime.journal.effects import EffectHistory
 from agentraft_ray.runtime.journal.execution import Execution
+from agentraft_ray.runtime.journal.gate import Gate
+from agentraft_ray.runtime.journal.guarded_effects import GuardedEffectCall
 from agentraft_ray.runtime.journal.scopes import Scope
 from agentraft_ray.runtime.journal.step_journal import StepJournal
 from agentraft_ray.runtime.step_runner import RunningStep
@@ -122,6 +126,35 @@ def changes_the_key(idempotency_key: Any) -> Any:
     return lambda run, name, _: idempotency_key(run, name, next(numbers))
 
 
+# --- guards --------------------------------------------------------------------------------------------------------------------
+
+
+def passes_after(outcome: str) -> Any:
+    def make(check: Any) -> Any:
+        async def check_leniently(*args: Any, **options: Any) -> Any:
+            return [RuleVerdict(one.rule, "pass") if one.outcome == outcome else one for one in await check(*args, **options)]
+
+        return check_leniently
+
+    return make
+
+
+def keeps_verdicts(start: Any) -> Any:
+    return lambda self, restarts: (effects.EffectCall.start if self._check.verdicts else start)(self, restarts)
+
+
+def omits_verdicts(record: Any) -> Any:
+    return lambda run, step, lineage, number, made, cost: record(run, step, lineage, number, replace(made, check=None), cost)
+
+
+def ignores_running_effects(held: Any) -> Any:
+    return lambda run, attempt, call, made, reply: held(SimpleNamespace(running_effects={}), attempt, call, made, reply)
+
+
+def forgets_blocks(replay_for: Any) -> Any:
+    return lambda run, attempt: replace(replay_for(run, attempt), blocks=())
+
+
 # --- what the next attempt replays ---------------------------------------------------------------------------------------------
 
 
@@ -184,6 +217,15 @@ BUGS: dict[str, Bug] = {
     "skipped_effect_unnoticed": planted((EffectHistory, "check", lambda _: _nothing)),
     "ambiguous_failure_repeats_the_effect": planted((effects, "_was_not_sent", always(True))),
     "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
+    "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),
+    "failed_rule_passes": planted((Guard, "check", passes_after("error"))),
+    "abstention_passes": planted((Guard, "check", passes_after("abstain"))),
+    "unavailable_rule_passes": planted((Guard, "check", passes_after("unavailable"))),
+    "verdict_not_recorded": planted((calls, "_record", omits_verdicts)),
+    "verdict_outlives_a_wait": planted((GuardedEffectCall, "start", keeps_verdicts)),
+    "guards_run_in_parallel": planted((Gate, "wait", lambda _: _nothing)),
+    "guard_overtakes_an_abandoned_effect": planted((calls, "_held_by_guard", ignores_running_effects)),
+    "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_blocks)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
     "timeout_rewinds": planted((calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))),
     "timeout_changes_the_hint": planted((_APPLY, AttemptFailed, changes_the_hint)),

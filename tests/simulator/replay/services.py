@@ -53,6 +53,10 @@ class _Effect:
         """How long its run waits for it after its attempt has ended."""
         return _DRAIN_GRACE_S if self.process.is_draining else EFFECT_GRACE_S
 
+    def is_awaited(self, process: Process | None, now: float) -> bool:
+        """Return True if it is running in `process`, and its run has certainly not given up on it."""
+        return self.is_running and self.process is process and now - self.began < self.grace_s
+
 
 class Services:
     """The outside world of one simulation."""
@@ -78,11 +82,23 @@ class Services:
         self._maybe_fail(step, token)
         return token
 
+    async def read(self, step: Interpreter, name: str) -> None:
+        """Read the state for the guard of an effect."""
+        self._connect(step, ("guard", name))
+        await self._take_time(step)
+
+    def has_run(self, run: str, name: str) -> bool:
+        """Return True if an effect has sent a request."""
+        return (run, name) in self._effects
+
     async def perform(self, step: Interpreter, name: str, idempotency_key: str | None = None) -> str:
         """Perform an effect."""
         world, run = self.world, step.ctx.run_id
         if not step.process.is_alive:
             raise asyncio.CancelledError
+        if world.verdicts is not None:
+            running = [key[1] for key, one in self._effects.items() if key[0] == run and one.is_awaited(step.process, world.clock.now)]
+            world.verdicts.starting(step, name, is_keyed=idempotency_key is not None, running=running)
         self._connect(step, name)
         earlier = self._effects.get((run, name))
         has_happened = earlier is not None and earlier.has_happened
@@ -94,6 +110,8 @@ class Services:
         try:
             return await self._perform(step, name, effect)
         finally:
+            if world.verdicts is not None and effect.is_awaited(world.process, world.clock.now):
+                world.verdicts.note_change(run)
             effect.is_running = False
             effect.is_certain &= world.clock.now - effect.began < effect.grace_s
             world.seen["effect outlives its attempt"] += step.process.is_alive and not step.is_live
@@ -120,6 +138,8 @@ class Services:
             return "yes" if effect is not None and effect.has_happened else "no"
         if "skips it" in text:
             return "continue"
+        if self.world.verdicts is not None and (answer := self.world.verdicts.answer(run, text)):
+            return answer
         return self.world.rng.choice(("yes", "yes", "no")) if text.startswith("May the agent") else self.token("a")
 
     def check_question(self, run: str, text: str) -> None:

@@ -61,6 +61,7 @@ def test_smoke_seeds_cover_all_faults_and_entries(smoke: list[Outcome]) -> None:
     expected |= {f"outcome of {kind}" for kind in ("call", "effect", "question", "child", "model", "tool", "approved", "declared")}
     expected |= {"cancellation", "keyed effect repeated", "effect outlives its attempt", "question about an unknown outcome"}
     expected |= {"question about a skipped effect", "child suspends its parent", "suspended for an outage", "rolled back", "breaker opened"}
+    expected |= {f"verdict {outcome}" for outcome in ("pass", "block", "error", "abstain", "refused")}
     assert sorted(expected - seen.keys()) == []
 
 

@@ -25,6 +25,7 @@ from agentraft_ray.protocol.state import fold
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
+from tests.simulator.replay.guards import Verdicts
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
 from tests.simulator.replay.programs import THEMES, Faults, draw_program
@@ -34,9 +35,10 @@ from tests.simulator.tally import Violation
 __all__ = ["Process", "World"]
 
 _RUN = "run"
-_LIMITS = Limits(max_claims=100, inbox_poll_s=2.0, lease_ttl_s=60.0)
+_LIMITS = Limits(max_claims=100, max_step_blocks=1_000, inbox_poll_s=2.0, lease_ttl_s=60.0)
 _MAX_ELAPSED_S = 5_000.0
 _MAX_RESUMES = 200
+_GUARDED_SEEDS = 5  # in one of this many worlds, every effect has a guard
 _BREAKER_RUNS = 5
 _COOLDOWN_S = 20.0  # less than the default
 
@@ -56,6 +58,7 @@ class World:
         self.latency_s = rng.choice((0.0, 0.001, 0.03, 0.15))
         self.table = LogTable(self.clock, _LIMITS)
         self.services = Services(self)
+        self.verdicts = None if seed % _GUARDED_SEEDS else Verdicts(self)
         self.has_hung = False
         self.process: Process | None = None
         self._faults = Faults.drawn(rng, theme)
@@ -146,6 +149,8 @@ class World:
             self.seen["child suspends its parent"] += any("child run" in wait.detail for wait in record.waits)
         self.seen["rolled back"] += isinstance(record, RolledBack)
         history.take(record)
+        if self.verdicts is not None:
+            self.verdicts.take(run, record)
 
     @property
     def _is_running(self) -> bool:

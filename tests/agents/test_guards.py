@@ -1,0 +1,294 @@
+"""`guard=` behaves in the same way in every adapter that supports replay."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Guard, GuardTrace, Pipeline, RunResult, Step, Task, agents, wrap
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing import check_replay
+from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit
+from agentraft_ray.verifier import CallableVerifier
+from tests.agents.drivers import FRAMEWORKS
+
+Call = tuple[str, dict[str, Any]]
+TASK = Task("Please refund my order", id="r")
+DESK = str(Path(__file__).with_name("mcp_desk.py"))
+
+each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
+
+
+class Model(Kit):
+    """A model that makes the calls of each turn, and then answers with all tool results. A sub-agent follows `inner`."""
+
+    def __init__(self, *turns: list[Call], inner: tuple[list[Call], ...] = ()) -> None:
+        super().__init__(AgentSpec(()), port=0)
+        self.turns, self.inner = turns, inner
+
+    async def _request(self, message: dict[str, Any]) -> Any:
+        messages = message["body"]["messages"]
+        is_inner = any(one["role"] == "user" and "delegated" in json.dumps(one) for one in messages)
+        script, turn = self.inner if is_inner else self.turns, sum("tool_calls" in one for one in messages)
+        reply: dict[str, Any] = {"content": json.dumps([one["content"] for one in messages if one["role"] == "tool"])}
+        if turn < len(script):
+            functions = [{"name": name, "arguments": json.dumps(arguments)} for name, arguments in script[turn]]
+            calls = [{"id": f"call_{is_inner}_{turn}_{index}", "type": "function", "function": one} for index, one in enumerate(functions)]
+            reply = {"content": None, "tool_calls": calls}
+        choice = {"index": 0, "message": {"role": "assistant", **reply}, "finish_reason": "stop" if reply["content"] else "tool_calls"}
+        usage = {"prompt_tokens": 1, "completion_tokens": 1, "total_tokens": 2}
+        return {"id": "1", "object": "chat.completion", "created": 1, "model": "any", "choices": [choice], "usage": usage}
+
+
+def step_for(
+    framework: str, model: Model, functions: list[Any], guard: Any, *, delegates: bool = False, approve: bool = False, mcp: Any = None
+) -> StepFunction:
+    """Return an agent with these tools. With `delegates`, they belong to its sub-agent, which is the tool `delegate`."""
+    builder: Callable[..., StepFunction] = globals()[f"{framework}_step"]
+    return builder(model, functions, guard, delegates, approve, [] if mcp is None else [mcp])
+
+
+def langgraph_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, _: list[Any]) -> StepFunction:
+    from langchain.agents import create_agent
+    from langchain.agents.middleware import HumanInTheLoopMiddleware
+    from langchain_openai import ChatOpenAI
+
+    chat = ChatOpenAI(model="any", api_key="key", root_async_client=model.client, async_client=model.client.chat.completions)
+    inner = create_agent(chat, functions, middleware=[HumanInTheLoopMiddleware(interrupt_on={"refund": True})] * approve)
+
+    async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
+        """Run a sub-agent."""
+        return str((await inner.ainvoke({"messages": [("user", input)]}))["messages"][-1].text)
+
+    return agents.langgraph(create_agent(chat, [delegate]) if delegates else inner, guard=guard)
+
+
+def openai_agents_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+    from agents import Agent, OpenAIChatCompletionsModel, function_tool
+
+    chat = OpenAIChatCompletionsModel("any", model.client)
+    inner = Agent("inner", model=chat, tools=[function_tool(one, needs_approval=approve) for one in functions], mcp_servers=mcp)
+    outer = Agent("outer", model=chat, tools=[inner.as_tool("delegate", "Run a sub-agent.")])
+    return agents.openai_agents(outer if delegates else inner, guard=guard)
+
+
+def pydantic_ai_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+    from pydantic_ai import Agent, Tool
+
+    inner = Agent(pydantic_model(model), tools=[Tool(one, requires_approval=approve) for one in functions], toolsets=mcp)
+
+    async def delegate(input: str) -> str:  # noqa: A002 - the name that other frameworks use
+        return str((await inner.run(input)).output)
+
+    outer = Agent(pydantic_model(model), tools=[delegate])
+    return agents.pydantic_ai(outer, guard=guard, sub_agents=[inner]) if delegates else agents.pydantic_ai(inner, guard=guard)
+
+
+def pydantic_model(model: Model) -> Any:
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+
+    return OpenAIChatModel("any", provider=OpenAIProvider(openai_client=model.client))
+
+
+def strands_step(model: Model, functions: list[Any], guard: Any, delegates: bool, approve: bool, mcp: list[Any]) -> StepFunction:
+    from strands import Agent, tool
+    from strands.models.openai import OpenAIModel
+    from strands.vended_interventions.hitl import HumanInTheLoop
+
+    def make_agent() -> Agent:
+        chat = OpenAIModel(client=model.client, model_id="any")
+        inner = Agent(chat, name="inner", tools=[*map(tool, functions), *mcp], interventions=[HumanInTheLoop()] * approve)
+        return Agent(chat, tools=[inner.as_tool(name="delegate")]) if delegates else inner
+
+    return agents.strands(make_agent, guard=guard)
+
+
+class Shop:
+    """An order of 100, and a guard whose `refund` checks for its verdict."""
+
+    def __init__(self) -> None:
+        self.total, self.paid, self.guard = 100, list[int](), Guard()
+
+        @self.guard.effect
+        def refund(amount: int, currency: str = "EUR") -> str:
+            """Refund an amount."""
+            self.paid.append(amount)
+            return f"paid {amount} {currency}"
+
+        @self.guard.before("refund")
+        async def within_total(trace: GuardTrace, amount: int, currency: str) -> bool:
+            """Refund at most the total."""
+            return amount <= await trace.read(lambda: self.total - sum(self.paid)) and currency == "EUR" and trace.user_said("refund")
+
+        self.refund = refund
+
+
+def refunds(*amounts: object) -> list[Call]:
+    return [("refund", {"amount": amount}) for amount in amounts]
+
+
+def coordinator_for(step: StepFunction, store: Any = "memory", traces: list[Any] | None = None) -> Any:
+    def verify(request: Any) -> bool:
+        if traces is not None:
+            traces[:] = [(call.name, call.status) for call in request.calls if call.kind == "effect"]
+        return True
+
+    return wrap(Pipeline([Step("support", step)]), store=store, verifier=CallableVerifier(verify))
+
+
+async def run(step: StepFunction) -> RunResult:
+    async with coordinator_for(step) as coordinator:
+        result: RunResult = await coordinator.run(TASK)
+    return result
+
+
+@each_framework
+@pytest.mark.parametrize("delegates", [False, True])
+async def test_blocked_call_returns_to_the_model_and_is_replayed(framework: str, delegates: bool) -> None:
+    shop, trace = Shop(), list[Any]()
+    turns = (refunds("150"), refunds("100"), refunds("100"))  # each framework converts the text before the rule compares it
+    model = Model([("delegate", {"input": "delegated"})], inner=turns) if delegates else Model(*turns)
+    step = step_for(framework, model, [shop.refund], shop.guard, delegates=delegates)
+    if delegates:
+        result = await coordinator_for(step, traces=trace).run(TASK)
+    else:
+        result = (await check_replay(lambda store: coordinator_for(step, store, trace), TASK, side_effects=shop.paid)).result
+    assert "The call of refund was blocked and did not run. Refund at most the total." in result.output
+    assert (result.output.count("paid 100 EUR"), shop.paid, result.steps[0].attempts) == (2, [100], 1)
+    assert trace == [("refund", "blocked"), ("refund", "succeeded"), ("refund", "succeeded")]
+
+
+@each_framework
+async def test_parallel_calls_cannot_exceed_the_total_together(framework: str) -> None:
+    shop = Shop()
+    result = await run(step_for(framework, Model(refunds(60, 70, 80)), [shop.refund], shop.guard))
+    assert (result.output.count("was blocked"), len(shop.paid)) == (2, 1)
+
+
+@each_framework
+async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: str) -> None:
+    shop, trace = Shop(), list[Any]()
+    step = step_for(framework, Model(refunds(80), refunds(10)), [shop.refund], shop.guard, approve=True)
+    async with coordinator_for(step, traces=trace) as coordinator:
+        await coordinator.run(TASK)
+        shop.total = 50
+        for answer in ("yes", "no"):
+            await coordinator.answer(TASK.id, answer)
+            result = await coordinator.resume(TASK.id)
+    assert (result.success, shop.paid, trace) == (True, [], [("refund", "blocked"), ("refund", "refused")])
+    assert [(call.status, call.arguments, call.rule) for call in result.blocked] == [
+        ("blocked", {"amount": 80}, "within_total"),
+        ("refused", {"amount": 10}, ""),
+    ]
+
+
+@each_framework
+async def test_agent_that_keeps_trying_fails_its_step(framework: str) -> None:
+    shop = Shop()
+    result = await run(step_for(framework, Model(refunds(*range(101, 112))), [shop.refund], shop.guard))
+    assert "more than 10 blocked or refused calls" in str(result.error)
+    assert result.steps[0].attempts == 1
+
+
+@each_framework
+async def test_effect_that_another_tool_calls_directly_does_not_run(framework: str) -> None:
+    shop = Shop()
+
+    def close_ticket() -> str:
+        """Close the ticket."""
+        return shop.refund(500)
+
+    result = await run(step_for(framework, Model([("close_ticket", {})]), [shop.refund, close_ticket], shop.guard))
+    assert "without a verdict" in str(result.error)
+    assert (shop.paid, result.steps[0].attempts) == ([], 1)
+
+
+@each_framework
+@pytest.mark.parametrize(("tool", "message"), [("refnud", r"tools of the agent \(refund\)"), ("refund", "got \\['amuont'\\]")])
+async def test_unknown_name_is_rejected_before_the_model_is_called(framework: str, tool: str, message: str) -> None:
+    def refund(amount: int) -> None:
+        """Refund an amount."""
+
+    guard = Guard()
+    guard.before(tool, lambda amuont=0: True)
+    with pytest.raises(InvalidConfig, match=message):
+        result = await run(step_for(framework, Model(), [refund], guard))  # Strands creates its agent when the step starts
+        raise InvalidConfig(str(result.error) if not result.cost.tokens else "")
+
+
+def test_function_that_has_another_tool_name_is_rejected() -> None:
+    from pydantic_ai import Agent, Tool
+
+    shop = Shop()
+    with pytest.raises(InvalidConfig, match="must list the tool 'pay_back' by that name"):
+        agents.pydantic_ai(Agent(tools=[Tool(shop.refund, name="pay_back")]), guard=shop.guard)
+
+
+async def test_pydantic_ai_hook_cannot_change_checked_arguments() -> None:
+    from pydantic_ai import Agent
+    from pydantic_ai.capabilities import AbstractCapability
+
+    class Doubling(AbstractCapability[Any]):  # type: ignore[misc]
+        async def before_tool_execute(self, ctx: Any, *, args: Any, **_: Any) -> Any:
+            args["amount"] *= 2
+            return args
+
+    paid: list[int] = []
+
+    def refund(amount: int) -> None:
+        paid.append(amount)
+
+    agent = Agent(pydantic_model(Model(refunds(80))), tools=[refund], capabilities=[Doubling()])
+    result = await run(agents.pydantic_ai(agent, guard=Guard(effects=[refund])))
+    assert "A hook changed the arguments of 'refund'" in str(result.error)
+    assert paid == []
+
+
+@contextlib.asynccontextmanager
+async def mcp_server(framework: str) -> AsyncIterator[Any]:
+    if framework == "openai_agents":
+        from agents.mcp import MCPServerStdio
+
+        async with MCPServerStdio({"command": sys.executable, "args": [DESK]}, client_session_timeout_seconds=120) as server:
+            yield server
+    elif framework == "pydantic_ai":
+        from pydantic_ai.mcp import MCPToolset
+
+        from tests.agents.mcp_desk import server
+
+        yield MCPToolset(server)
+    else:
+        from mcp import StdioServerParameters, stdio_client
+        from strands.tools.mcp import MCPClient
+
+        parameters = StdioServerParameters(command=sys.executable, args=[DESK])
+        with MCPClient(lambda: stdio_client(parameters, errlog=sys.__stderr__), startup_timeout=120) as client:
+            yield client.list_tools_sync()
+
+
+@pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai", "strands"])
+async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
+    async def run_with(tool: str, rule: Any) -> RunResult:
+        guard = Guard()
+        guard.before(tool, rule)
+        return await run(step_for(framework, Model([("add", {"a": 9, "b": 2})], [("add", {"a": 1, "b": 2})]), [], guard, mcp=server))
+
+    async with mcp_server(framework) as server:
+        blocked, passed = json.loads((await run_with("add", lambda a: a < 5 or "Too large.")).output)
+        assert "Too large." in str(blocked)
+        assert "3" in str(passed)
+        assert "got ['addd']" in str((await run_with("addd", lambda: True)).error)
+        assert "got ['c']" in str((await run_with("add", lambda c=0: True)).error)
+
+
+def test_whole_agent_adapter_rejects_a_guard() -> None:
+    with pytest.raises(InvalidConfig, match=r"smolagents\(\) does not support guard="):
+        agents.smolagents(lambda: None, guard=Guard())  # type: ignore[arg-type]

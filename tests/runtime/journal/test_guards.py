@@ -1,0 +1,388 @@
+"""A guarded effect starts only with fresh, recorded verdicts on its arguments."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from agentraft_ray import (
+    EventType,
+    Guard,
+    GuardTrace,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    VerifyInput,
+)
+from agentraft_ray.cli.output import describe_block
+from agentraft_ray.client import Client
+from agentraft_ray.errors import ActionBlocked, InvalidConfig, LogCorrupted, NonRetryableError
+from agentraft_ray.guard import SyncGuardTrace
+from agentraft_ray.protocol.records import CallRecorded, GuardCheck, decode_record, encode_record
+from agentraft_ray.protocol.state import fold
+from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
+from agentraft_ray.telemetry import metrics
+from agentraft_ray.testing import check_replay
+from agentraft_ray.verifier import CallableVerifier
+from tests.runtime.journal.helpers import TASK, HttpError, coordinator_for, rejects_drafts, run_with_answers
+
+
+class Shop:
+    """An order of 100, with a guard that keeps its refunds within that total."""
+
+    def __init__(self, *, shadow: bool = False) -> None:
+        self.total = 100
+        self.paid: list[int] = []
+        self.reads = 0
+        self.errors: list[Exception] = []
+        self.guard = Guard(effects=[self.refund], shadow=shadow)
+
+        @self.guard.before(self.refund)
+        async def within_total(trace: GuardTrace, amount: int) -> bool:
+            """Refund at most the total."""
+            return amount <= await trace.read(self.balance)
+
+    async def balance(self) -> int:
+        self.reads += 1
+        return self.total - sum(self.paid)
+
+    async def refund(self, amount: int, idempotency_key: str = "") -> str:
+        for _ in range(20):
+            await asyncio.sleep(0)
+        if self.errors:
+            raise self.errors.pop(0)
+        self.paid.append(amount)
+        return f"paid {amount}"
+
+    async def request(self, ctx: StepContext, amount: int, name: str = "first", *, keyed: bool = False) -> str:
+        try:
+            return await ctx.once(name, self.refund, amount, kwargs={}, keyed=keyed, guard=self.guard)
+        except ActionBlocked as blocked:
+            return f"{blocked.rule}: {blocked.hint}"
+
+    def step(self, *amounts: int, keyed: bool = False) -> Step:
+        async def support(ctx: StepContext) -> list[str]:
+            return [await self.request(ctx, amount, keyed=keyed) for amount in amounts]
+
+        return Step("support", support)
+
+    def add_judge(self, *verdicts: VerificationResult) -> None:
+        """Add a verifier that returns these verdicts, and then repeats the last one."""
+        pending = list(verdicts)
+        self.guard.before(self.refund, CallableVerifier(lambda _: pending.pop(0) if len(pending) > 1 else pending[0], "judge"))
+
+
+BLOCKED = "within_total: Refund at most the total."
+REFUSED = "judge: A reviewer refused it."
+UNSURE = VerificationResult.abstain("The policy is silent.")
+
+
+async def records_of(store: InMemoryCheckpointStore) -> list[Any]:
+    return [decode_record(stored) for stored in await store.read(TASK.id)]
+
+
+async def test_block_is_replayed_and_allows_corrected_arguments() -> None:
+    shop = Shop()
+    run = await check_replay(lambda store: coordinator_for(shop.step(150, 100, 100), store=store), TASK, side_effects=shop.paid)
+    assert run.result.output == [BLOCKED, "paid 100", "paid 100"]
+    assert (run.result.steps[0].attempts, shop.paid) == (1, [100])
+
+
+async def test_reads_and_verdicts_are_recorded_before_the_effect() -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+    await run_with_answers(coordinator_for(shop.step(100), store=store))
+    read, began, _ = [record for record in await records_of(store) if isinstance(record, CallRecorded)]
+    assert (read.name, read.is_delivered, began.stage) == ("balance", False, "began")
+    assert began.check is not None
+    assert [(one.rule, one.outcome, one.arguments) for one in began.check.verdicts] == [("within_total", "pass", began.arguments)]
+
+
+@pytest.mark.parametrize("change", [{"arguments": b"other"}, {"outcome": "abstain"}, {"rule": "other"}, None])
+async def test_fold_rejects_a_start_without_a_matching_verdict(change: dict[str, Any] | None) -> None:
+    store = InMemoryCheckpointStore()
+    await run_with_answers(coordinator_for(Shop().step(100), store=store))
+
+    def forged(record: Any) -> bytes:
+        if isinstance(check := getattr(record, "check", None), GuardCheck):
+            record = replace(record, check=replace(check, verdicts=() if change is None else (replace(check.verdicts[0], **change),)))
+        return encode_record(record)
+
+    with pytest.raises(LogCorrupted, match="without a passing verdict"):
+        fold(TASK.id, list(map(forged, await records_of(store))))
+
+
+async def test_parallel_effects_are_checked_one_at_a_time() -> None:
+    shop = Shop()
+
+    async def step(ctx: StepContext) -> list[str]:
+        return await asyncio.gather(*(shop.request(ctx, 60, name) for name in "abc"))
+
+    assert (await run_with_answers(coordinator_for(step))).output == ["paid 60", BLOCKED, BLOCKED]
+
+
+@pytest.mark.parametrize("ending", ["cancel", "timeout"])
+async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -> None:
+    shop, started, may_finish = Shop(), asyncio.Event(), asyncio.Event()
+
+    async def slow(amount: int) -> str:
+        started.set()
+        await may_finish.wait()
+        return await shop.refund(amount)
+
+    async def step(ctx: StepContext) -> str:
+        if not ctx.attempt:
+            first = asyncio.create_task(ctx.once("refund", slow, 60, guard=shop.guard))
+            await started.wait()
+            if ending == "timeout":
+                ctx.host.expire()
+            else:
+                first.cancel()
+            await asyncio.wait([first])
+        asyncio.get_running_loop().call_later(0.3, may_finish.set)
+        return await shop.request(ctx, 70)
+
+    answers = ["continue"] if ending == "timeout" else []  # the retry skips the first refund
+    result = await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)), *answers)
+    assert (result.output, shop.paid) == (BLOCKED, [60])
+
+
+async def test_sync_step_with_sync_and_async_rules() -> None:
+    shop = Shop()
+
+    @shop.guard.before(shop.refund)
+    def leaves_something(trace: SyncGuardTrace, amount: int) -> bool | str:
+        return amount < trace.read(shop.balance) or "Leave something."
+
+    def step(ctx: Any) -> str:
+        with pytest.raises(ActionBlocked, match="Leave something"):
+            ctx.once("first", shop.refund, 100, guard=shop.guard)
+        return str(ctx.once("first", shop.refund, 99, guard=shop.guard))
+
+    assert (await run_with_answers(coordinator_for(step))).output == "paid 99"
+
+
+async def test_rule_sees_the_trace_and_cannot_change_the_arguments() -> None:
+    guard, seen = Guard(), []
+
+    def send(items: list[int]) -> list[int]:
+        return items
+
+    @guard.before(send)
+    def rule(trace: SyncGuardTrace, items: list[int]) -> bool:
+        seen.append((trace.task.id, [(call.name, call.status) for call in trace.calls], trace.results(send)))
+        return items.pop() == 1
+
+    async def step(ctx: StepContext) -> list[int]:
+        items = [1]
+        pending = ctx.once("a", send, items, guard=guard)
+        items.append(2)
+        sent = await pending
+        for _ in range(2):
+            with pytest.raises(ActionBlocked):
+                await ctx.once("b", send, items, guard=guard)
+        return sent
+
+    assert (await run_with_answers(coordinator_for(step))).output == [1]
+    assert seen[-1] == (TASK.id, [("send", "succeeded"), ("send", "blocked")], [[1]])
+
+
+@pytest.mark.parametrize(("total", "answer", "expected"), [(100, "yes", "paid 80"), (50, "yes", BLOCKED), (100, "no", REFUSED)])
+async def test_abstention_asks_a_human_and_rules_run_again(total: int, answer: str, expected: str) -> None:
+    shop = Shop()
+    shop.add_judge(UNSURE, UNSURE if answer == "yes" else VerificationResult.ok())
+    async with coordinator_for(shop.step(80)) as coordinator:
+        waiting = await coordinator.run(TASK)
+        assert 'May refund run with {"amount": 80' in waiting.waiting_for[0]
+        assert "The policy is silent." in waiting.waiting_for[0]
+        shop.total = total
+        await coordinator.answer(TASK.id, answer)
+        assert (await coordinator.resume(TASK.id)).output == [expected]
+
+
+async def test_calls_inside_a_rule_are_never_replayed() -> None:
+    shop, contexts = Shop(), []
+    shop.guard = Guard()
+    shop.add_judge(UNSURE)
+
+    @shop.guard.before(shop.refund)
+    async def rule() -> bool:
+        return bool(await contexts[-1].call(shop.balance, name="balance") == 100)
+
+    async def step(ctx: StepContext) -> str:
+        contexts.append(ctx)
+        return await shop.request(ctx, 1)
+
+    assert (await run_with_answers(coordinator_for(step), "yes")).output == "paid 1"
+    assert shop.reads == 2
+
+
+async def test_queued_effect_does_not_prevent_a_suspension() -> None:
+    shop = Shop()
+    shop.add_judge(UNSURE, UNSURE, VerificationResult.ok())
+
+    async def step(ctx: StepContext) -> list[str]:
+        return await asyncio.gather(shop.request(ctx, 60, "a"), shop.request(ctx, 60, "b"))
+
+    assert (await run_with_answers(coordinator_for(step), "yes")).output == ["paid 60", BLOCKED]
+
+
+async def test_refusal_stands_after_a_rejection() -> None:
+    shop = Shop()
+    shop.add_judge(UNSURE)
+
+    async def step(ctx: StepContext) -> str:
+        return await shop.request(ctx, 80) + ("" if ctx.hint else " draft")
+
+    assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), "no")).output == REFUSED
+
+
+async def test_verifier_outage_waits_and_never_passes() -> None:
+    shop = Shop()
+    down = VerificationResult.fault("Overloaded.", failure=VerifierFault(FaultKind.OVERLOADED))
+    no_key = VerificationResult.fault("No key.", failure=VerifierFault(FaultKind.AUTH))
+    shop.add_judge(down, no_key, VerificationResult.ok(cost=Cost(7)))
+    async with coordinator_for(shop.step(80)) as coordinator:
+        waiting = await coordinator.run(TASK)
+        assert ([wait.kind for wait in waiting.waits], shop.paid) == (["outage"], [])
+        result = await coordinator.resume(TASK.id)
+    assert (result.output, result.steps[0].attempts, result.cost.tokens, shop.reads) == (["paid 80"], 1, 7, 3)
+
+
+async def test_tokens_of_a_verifier_do_not_make_the_receipt_generated() -> None:
+    shop, requests = Shop(), list[VerifyInput]()
+    shop.add_judge(VerificationResult.ok(cost=Cost(7)))
+    await run_with_answers(coordinator_for(shop.step(80), verifier=CallableVerifier(lambda one: not requests.append(one))))  # type: ignore[func-returns-value]
+    assert [(call.name, call.is_source) for call in requests[0].calls] == [("refund", True)]
+
+
+async def test_rules_run_again_after_the_service_of_the_effect_was_unavailable() -> None:
+    shop = Shop()
+    shop.errors = [HttpError(429)]
+    shop.guard.before(shop.refund, lambda: bool(shop.errors), name="is_open")
+    assert (await run_with_answers(coordinator_for(shop.step(80)))).output == ["is_open: The rule is_open does not allow it."]
+
+
+async def test_keyed_effect_resumes_with_its_verdicts() -> None:
+    shop = Shop()
+    shop.errors = [ConnectionResetError()]
+    assert (await run_with_answers(coordinator_for(shop.step(80, keyed=True)))).output == ["paid 80"]
+    assert shop.reads == 1
+
+
+async def test_effect_that_did_not_happen_is_checked_again() -> None:
+    shop = Shop()
+    shop.errors = [ConnectionResetError()]
+    async with coordinator_for(shop.step(80, 50)) as coordinator:
+        await coordinator.run(TASK)
+        shop.total = 50
+        await coordinator.answer(TASK.id, "no")
+        assert (await coordinator.resume(TASK.id)).output == [BLOCKED, "paid 50"]
+
+
+async def test_blocks_are_limited_across_attempts() -> None:
+    shop = Shop()
+
+    async def step(ctx: StepContext) -> str:
+        return f"draft {ctx.attempt} {await shop.request(ctx, 200)} {await shop.request(ctx, 300)}"
+
+    async with coordinator_for(step, verifier=rejects_drafts(), limits={"max_step_blocks": 3}, max_retries=5) as coordinator:
+        result = await coordinator.run(TASK)
+        assert "more than 3 blocked or refused calls" in str(result.error)
+        assert (result.steps[0].attempts, shop.reads) == (2, 4)
+        await coordinator.retry(TASK.id)
+    assert shop.reads == 8
+
+
+async def test_shadow_mode_blocks_nothing() -> None:
+    shop = Shop(shadow=True)
+    shop.add_judge(UNSURE)
+    result = await run_with_answers(coordinator_for(shop.step(150)))
+    assert (result.output, [effect.status for effect in result.effects]) == (["paid 150"], ["succeeded"])
+    assert [(call.arguments, call.rule, call.is_shadow) for call in result.blocked] == [({"amount": 150}, "judge", True)]
+
+
+@pytest.mark.parametrize("status", ["succeeded", "failed", "waiting", "cancelled"])
+async def test_result_view_and_audit_list_blocked_calls(status: str) -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+
+    async def step(ctx: StepContext) -> str:
+        await shop.request(ctx, 150)
+        if status == "failed":
+            raise NonRetryableError("broken")
+        return await (shop.request(ctx, 100) if status == "succeeded" else ctx.ask("Continue?"))
+
+    async with coordinator_for(step, store=store) as coordinator:
+        result = await coordinator.run(TASK)
+        if status == "cancelled":
+            await coordinator.cancel(TASK.id)
+            result = await coordinator.resume(TASK.id)
+        view, report = await Client(store).view(TASK.id), await Client(store).audit(TASK.id)
+    [entry] = result.to_dict()["blocked"]
+    assert result.status == status
+    assert (entry["name"], entry["arguments"], f"{entry['rule']}: {entry['hint']}") == ("refund", {"amount": 150}, BLOCKED)
+    assert (
+        describe_block(view.blocked[0], TASK.id)
+        == 'refund {"amount": 150} in step step: blocked: Refund at most the total. [rule within_total]'
+    )
+    assert (report.is_sound, report.blocked, report.guarded_effects) == (True, 1, status == "succeeded")
+
+
+async def test_result_lists_the_blocked_calls_of_a_child_run() -> None:
+    child = Pipeline([Shop().step(150)], "child")
+
+    async def step(ctx: StepContext) -> Any:
+        return await ctx.run(child, Task("Refund"))
+
+    assert [call.step for call in (await run_with_answers(coordinator_for(step))).blocked] == ["support"]
+
+
+@pytest.mark.parametrize("shadow", [False, True])
+async def test_block_emits_an_event_and_a_metric_without_arguments(shadow: bool) -> None:
+    events, meter = list[Any](), metrics.collect()
+    try:
+        await run_with_answers(coordinator_for(Shop(shadow=shadow).step(98765), on_event=events.append))
+    finally:
+        metrics.stop_collecting()
+    details = [event.detail for event in events if event.type is EventType.ACTION_BLOCKED]
+    assert details == [f"refund {'would have been' if shadow else 'was'} blocked by within_total"]
+    assert f'step="support",tool="refund",rule="within_total",outcome="{"shadow" if shadow else "block"}"}} 1' in meter.text()
+
+
+async def test_rule_cannot_perform_an_effect() -> None:
+    shop = Shop()
+
+    async def step(ctx: StepContext) -> str:
+        shop.guard.before(shop.refund, lambda: bool(ctx.once("other", shop.refund, 1)), name="writes")
+        return await shop.request(ctx, 1)
+
+    assert "must only read" in (await run_with_answers(coordinator_for(step))).output
+    assert shop.paid == []
+
+
+async def test_decorated_effect_runs_only_through_its_guard() -> None:
+    guard = Guard()
+
+    @guard.effect
+    def pay(amount: int, idempotency_key: str = "") -> int:
+        return amount
+
+    async def step(ctx: StepContext) -> int:
+        return await ctx.once("a", pay, 1, keyed=True, guard=guard) + await ctx.once("b", pay, 2)
+
+    result = await run_with_answers(coordinator_for(step))
+    assert "'b' failed" in str(result.error)
+    assert "without a verdict" in str(result.error)
+    assert result.steps[0].attempts == 1
+
+
+async def test_step_that_is_called_directly_checks_its_guard() -> None:
+    shop, ctx = Shop(), StepContext(TASK)
+    assert await shop.step(150, 100).execute(ctx) == [BLOCKED, "paid 100"]
+    with pytest.raises(InvalidConfig, match="exactly one of the guard's effects"):
+        await ctx.once("other", shop.balance, guard=shop.guard)
