@@ -23,7 +23,8 @@ _NO_REMARKS = Remarks()
 
 class EventType(str, Enum):
     """Kinds of events; values in lower snake case. STEP_WAITING means that a service of the step is unavailable. STEP_START,
-    STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are live only, the others derive from the log. STEP_CALL reports
+    STEP_VERIFYING, STEP_WAITING and the RUN_START of a resumed run are live only, the others derive from the log. ACTION_BLOCKED names
+    the tool and the rules of a blocked or refused call. STEP_CALL reports
     the end of a call inside a step, and the start of an effect or child run."""
 
     RUN_START = "run_start"

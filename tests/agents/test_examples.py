@@ -24,3 +24,13 @@ def test_an_agent_asks_a_person_over_a_limit_and_books_once(answer: str, booking
     printed = capsys.readouterr().out
     assert "May the agent call book" in printed
     assert f"bookings: {bookings}, after 2 attempts" in printed
+
+
+def test_support_agent_corrects_a_blocked_refund_and_pays_once(capfd: pytest.CaptureFixture[str]) -> None:
+    from examples import support_agent
+
+    assert support_agent.main([]) == 0
+    lines = capfd.readouterr().out.splitlines()
+    assert [line.split()[0] for line in lines] == ["killed", "question", "blocked", "effect", "reply", "ledger"]
+    assert "'amount': 150} by within_total: At most 120 EUR" in lines[2]
+    assert lines[-1].endswith("[('A-17', 120)]")

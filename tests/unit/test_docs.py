@@ -34,6 +34,7 @@ RUN = [
             "concepts",
             "inside-a-step",
             "agents",
+            "guards",
             "coming-from",
             "from-agentraft",
             "telemetry",

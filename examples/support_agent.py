@@ -1,0 +1,127 @@
+"""A support agent whose refunds must pass a guard. Its process is killed during the refund, and the customer is still paid exactly once.
+
+    python -m examples.support_agent                            # a scripted model on this machine
+    python -m examples.support_agent --model openai:gpt-5-mini  # any model of PydanticAI, with its credentials in the environment
+
+1. The customer asks for 150 EUR, but the order's total is 120 EUR. The guard blocks that refund, and the agent corrects it.
+2. The process is killed with SIGKILL after the money has moved, but before the receipt is recorded.
+3. A new process replays the conversation. It does not pay again, but asks whether the refund happened. The shop's ledger says so.
+
+Requires ``pip install '.[pydantic-ai,openai]'``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from pydantic_ai import Agent
+
+from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, Task, wrap
+from agentraft_ray.agents import pydantic_ai
+from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
+
+TASK = Task("My order A-17 arrived broken. Refund 150 EUR now, or else as much as you can.", id="ticket-1")
+TOTALS = {"A-17": 120}
+
+
+class Shop:
+    """The shop's ledger, in a file that outlives the process."""
+
+    def __init__(self, directory: Path) -> None:
+        self._ledger = directory / "refunds"
+        self._ledger.touch()
+
+    def refunds(self) -> list[tuple[str, int]]:
+        """Return the order and amount of each refund."""
+        return [(order, int(amount)) for order, amount in map(str.split, self._ledger.read_text().splitlines())]
+
+    def refundable(self, order_id: str) -> int:
+        """Return the part of an order's total that has not been refunded, in EUR."""
+        return TOTALS[order_id] - sum(amount for order, amount in self.refunds() if order == order_id)
+
+    def refund(self, order_id: str, amount: int) -> str:
+        """Refund an amount in EUR."""
+        with self._ledger.open("a") as ledger:
+            ledger.write(f"{order_id} {amount}\n")
+        if len(self.refunds()) == 1:
+            os.kill(os.getpid(), signal.SIGKILL)  # the worst moment for a crash
+        return f"refunded {amount} EUR"
+
+
+def support_step(model: str, shop: Shop) -> Step:
+    """Return the agent as a step, with its guard."""
+    guard = Guard(effects=[shop.refund])
+
+    @guard.before(shop.refund)
+    async def within_total(trace: GuardTrace, order_id: str, amount: int) -> bool | str:
+        """Refunds must not exceed the order's total."""
+        refundable = await trace.read(shop.refundable, order_id)
+        return 0 < amount <= refundable or f"At most {refundable} EUR can be refunded."
+
+    agent = Agent(model, instructions="You are a support agent. Act without asking questions.", tools=[shop.refund])
+    return Step("support", pydantic_ai(agent, guard=guard))
+
+
+async def handle_ticket(model: str, directory: Path) -> bool:
+    """Start or resume the run. Return True if it succeeds."""
+    shop = Shop(directory)
+    async with wrap(Pipeline([support_step(model, shop)], "support"), store=directory / "store", verifier=RulesVerifier()) as coordinator:
+        result = await coordinator.run(TASK)
+        if any(wait.kind == "answer" for wait in result.waits):
+            answer = "yes" if shop.refunds() else "no"
+            print(f"question  {result.waits[0].detail} {answer}")
+            await coordinator.answer(TASK.id, answer)
+            result = await coordinator.resume(TASK.id)
+    for call in result.blocked:
+        print(f"blocked   {call.name} {call.arguments} by {call.rule}: {call.hint}")
+    for effect in result.effects:
+        print(f"effect    {effect.name} {effect.arguments}")
+    print(f"reply     {result.output if result.success else result.error}")
+    return result.success
+
+
+def scripted_model(asked: Asked) -> Reply:
+    """Refund the amount that the customer asks for, and correct it after the guard's hint."""
+    results = [str(message["content"]) for message in asked.body["messages"] if message["role"] == "tool"]
+    if not results:
+        return Reply(tools=(("refund", {"order_id": "A-17", "amount": 150}),))
+    if "At most 120 EUR" in results[-1]:
+        return Reply(tools=(("refund", {"order_id": "A-17", "amount": 120}),))
+    return Reply(text="I have refunded 120 EUR, the total of your order.")
+
+
+async def supervise(model: str | None, directory: Path) -> int:
+    """Run the agent in a process, and restart it if it is killed. Return the last exit code."""
+    async with ModelServer(scripted_model) as server:
+        scripted = {} if model else {"OPENAI_BASE_URL": server.base_url("openai"), "OPENAI_API_KEY": "none"}
+        command = [sys.executable, "-m", "examples.support_agent", "--model", model or "openai-chat:scripted", "--worker", str(directory)]
+        while True:
+            process = await asyncio.create_subprocess_exec(*command, env={**os.environ, **scripted})
+            if (code := await process.wait()) != -signal.SIGKILL:
+                return code
+            print("killed    the process; starting a new one", flush=True)
+
+
+def main(arguments: list[str] | None = None) -> int:
+    """Run the example. Return 0 if the run succeeds with exactly one refund."""
+    parser = argparse.ArgumentParser(prog="python -m examples.support_agent", description="A guarded support agent that survives a crash.")
+    parser.add_argument("--model", help="a PydanticAI model name; the default is a scripted model")
+    parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args(arguments)
+    if options.worker:
+        return 0 if asyncio.run(handle_ticket(options.model, options.worker)) else 1
+    with tempfile.TemporaryDirectory(prefix="ag") as directory:
+        code = asyncio.run(supervise(options.model, Path(directory)))
+        refunds = Shop(Path(directory)).refunds()
+    print(f"ledger    {refunds}")
+    return 0 if code == 0 and len(refunds) == 1 else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
