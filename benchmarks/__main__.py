@@ -19,6 +19,7 @@ PROGRAMS = {
     "overhead": "What does a verified, durable step cost in one process?",
     "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
     "throughput": "How many steps per second does a cluster make, and what limits it?",
+    "idle": "How much CPU does an idle cluster use?",
     "peers": "How does it compare with LangGraph and DBOS?",
     "verifiers": "How well and how fast are outputs judged?",
 }
@@ -28,6 +29,7 @@ _EXTRAS = {
     "chaos": ("cluster",),
     "overhead": ("bench",),
     "throughput": ("bench", "cluster"),
+    "idle": ("bench", "cluster"),
     "peers": ("bench",),
     "verifiers": ("bench", "grounding"),
 }

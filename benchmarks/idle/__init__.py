@@ -1,0 +1,1 @@
+"""How much CPU does a default cluster use while it has nothing to do?"""

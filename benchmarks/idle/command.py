@@ -1,0 +1,73 @@
+"""`python -m benchmarks idle`: the CPU time of an idle default cluster, by kind of process."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks.by_turns import Checkout, pairs_by_turns
+from benchmarks.figures_file import write_figures
+from benchmarks.idle.probe import RAY, IdleSample, Request, idle_cluster, measure
+from benchmarks.terminal import table
+
+__all__ = ["main", "report"]
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the benchmark and return the exit code."""
+    options = _parser().parse_args(arguments)
+    repetitions, seconds = (1, 5.0) if options.quick else (options.repetitions, options.seconds)
+    try:
+        samples = _measure_here(repetitions, seconds) if options.against is None else _measure_both(options.against, repetitions, seconds)
+    except (FileNotFoundError, RuntimeError) as error:
+        print(f"benchmarks: {error}", file=sys.stderr)
+        return 1
+    print(report(samples))
+    write_figures(samples, options.json)
+    return 0
+
+
+def _measure_here(repetitions: int, seconds: float) -> dict[str, list[IdleSample]]:
+    with idle_cluster() as meter:
+        return {"A": [measure(meter, seconds) for _ in range(repetitions)]}
+
+
+def _measure_both(other: Path, repetitions: int, seconds: float) -> dict[str, list[IdleSample]]:
+    with Checkout.opened() as here, Checkout.opened(other) as there:
+        print(f"A = {here.name}\nB = {there.name}", flush=True)
+        pairs = pairs_by_turns((here, there), "benchmarks.idle.probe", Request(seconds), IdleSample, repetitions)
+    return {"A": [pair[0] for pair in pairs], "B": [pair[1] for pair in pairs]}
+
+
+def report(samples: dict[str, list[IdleSample]]) -> str:
+    """Return a table of CPU seconds per minute, with one column per checkout and the ratio if there are two."""
+    columns = [_per_minute(side) for side in samples.values()]
+    rows = []
+    for kind in dict.fromkeys(kind for column in columns for kind in column):
+        values = [column.get(kind, 0.0) for column in columns]
+        ratios = [f"{values[0] / other:.2f}" if other else "-" for other in values[1:]]
+        rows.append((kind, *(f"{value:.2f}" for value in values), *ratios))
+    return table(("CPU seconds per idle minute", *samples, *["A / B"] * (len(samples) - 1)), rows)
+
+
+def _per_minute(samples: Sequence[IdleSample]) -> dict[str, float]:
+    totals = {kind: sum(sample.cpu_s[kind] for sample in samples) for kind in samples[0].cpu_s}
+    ray = totals.pop(RAY)
+    totals |= {"our processes in total": sum(sample.own_cpu_s for sample in samples), RAY: ray}
+    minutes = sum(sample.seconds for sample in samples) / 60
+    return {kind: used / minutes for kind, used in totals.items()}
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks idle",
+        description="Measure the CPU time of a default local cluster that has completed one run and is now idle.",
+    )
+    parser.add_argument("--quick", action="store_true", help="measure once, for 5 seconds")
+    parser.add_argument("--repetitions", type=int, default=3, help="number of measurements (default 3)")
+    parser.add_argument("--seconds", type=float, default=20.0, help="length of one measurement (default 20)")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with another checkout; both clusters run side by side")
+    parser.add_argument("--json", metavar="FILE", help="write the samples to FILE instead of printing them on the last line")
+    return parser

@@ -1,0 +1,78 @@
+"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per checkout, as a module."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.cluster import Cluster
+from benchmarks.by_turns import serve_turns
+from benchmarks.processes import CpuMeter
+
+__all__ = ["RAY", "IdleSample", "Request", "idle_cluster", "measure"]
+
+RAY = "rest of Ray"
+
+
+class Request(msgspec.Struct, frozen=True):
+    """The length of one measurement."""
+
+    seconds: float
+
+
+class IdleSample(msgspec.Struct, frozen=True):
+    """One measurement: its wall time, and the CPU seconds of each kind of process."""
+
+    seconds: float
+    cpu_s: dict[str, float]
+
+    @property
+    def own_cpu_s(self) -> float:
+        """The CPU seconds of the actors, the driver and the embedded store."""
+        return sum(used for kind, used in self.cpu_s.items() if kind != RAY)
+
+
+async def _greet(ctx: StepContext) -> str:
+    return f"Hello, {ctx.task.goal}."
+
+
+@contextmanager
+def idle_cluster() -> Iterator[CpuMeter]:
+    """Launch a default cluster and return a meter for its processes. One run first starts the parts that start on demand."""
+    with tempfile.TemporaryDirectory(prefix="idle-") as work, Cluster.launch(directory=Path(work), log_to_driver=False) as cluster:
+        for result in cluster.map(Pipeline([Step("greet", _greet)]), [Task("world")], verifier=RulesVerifier()):
+            if not result.success:
+                raise RuntimeError(f"the warm-up run failed: {result.error}")
+        pids: dict[str, list[int]] = {}
+        for name, stats in cluster.stats().items():
+            pids.setdefault(f"{name.split('/')[1]} actors", []).append(int(stats["pid"]))
+        server = EmbeddedServer(Path(work)).pid
+        assert server is not None
+        yield CpuMeter(pids | {"embedded store": [server], "driver": [os.getpid()]}, ray_worker=pids["coordinator actors"][0])
+
+
+def measure(meter: CpuMeter, seconds: float) -> IdleSample:
+    """Wait for `seconds` and return the CPU time that was used meanwhile."""
+    before, started, driver_before = meter.read(), time.monotonic(), time.process_time()
+    time.sleep(seconds)
+    driver_s, elapsed = time.process_time() - driver_before, time.monotonic() - started  # without the cost of reading the meter
+    return IdleSample(elapsed, meter.used(before, meter.read()) | {"driver": driver_s})
+
+
+async def _serve(request: Request) -> None:
+    with idle_cluster() as meter:
+        await serve_turns(lambda: asyncio.to_thread(measure, meter, request.seconds))
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(msgspec.json.decode(sys.argv[1], type=Request)))
