@@ -1,4 +1,4 @@
-"""Common parts of workers and verifiers: definitions, long polling, draining, and the outputs that they read from logs."""
+"""Common parts of workers and verifiers: definitions, requests, draining, and the outputs that they read from logs."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.pipelines import forget_oldest
-from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, SessionChanged, StepRequest, decode, encode
-from agentraft_ray.actors.rpc.server import ClientQueue, LongPollServer
+from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, StepRequest, decode, encode
+from agentraft_ray.actors.rpc.peer import Channel
+from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import decode_output
@@ -33,7 +34,7 @@ from agentraft_ray.telemetry import semantics
 from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
 from agentraft_ray.telemetry.tracing import tracing
 
-__all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "LongPollActor", "OpenStore", "Request"]
+__all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 
 
 T = TypeVar("T")
@@ -265,28 +266,27 @@ class Request(Job):
         self.client_queue.put(answer)
 
 
-class LongPollActor(ControlledActor):
+class RequestActor(ControlledActor):
     """The base of the actors that do requests in batches. Subclasses process the requests.
 
     `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass their own.
     """
 
+    message_class: type[Any]  # of the requests that clients send
     request_class = Request
 
     def __init__(
         self,
         *,
         slots: int | None,
-        hold_s: float,
         store: bytes | None,
         encryption_key: bytes | None,
         load: LoadDefinition | None,
         open_store: OpenStore | None,
-        client_ttl_s: float = 60.0,
         observing: bytes | None = None,
     ) -> None:
         super().__init__(observing)
-        self._server: LongPollServer[Request] = LongPollServer(self._forget, hold_s=hold_s, client_ttl_s=client_ttl_s)
+        self._server: RequestServer[Request] = RequestServer(self.message_class, self._accept, self._forget)
         self._jobs = TaskPool(self, slots)
         self._definitions: dict[bytes, CompiledPipeline] = {}
         self._counters: dict[bytes, PipelineCounter] = {}  # of the same definitions, where this process collects metrics
@@ -330,23 +330,29 @@ class LongPollActor(ControlledActor):
         self.at_work()
         self._server.disown(stem, heir)
 
-    # --- long polling --------------------------------------------------------------------------------------------------------
+    # --- requests ------------------------------------------------------------------------------------------------------------
 
-    async def _poll(self, client: str, asks: Iterable[Any], sent_at: float, good_for_s: float, session: str) -> bytes:
-        """Take requests in, and return the replies that are ready, once there are any. Those of an old message are handed back."""
+    def open_channel(self, channel: Channel, client: str, opened_at: float, max_age_s: float) -> ClientQueue[Request]:
+        """Accept a client's channel, and return the receiver of its requests.
+
+        Args:
+            channel: The channel on which replies are pushed.
+            client: The client's name.
+            opened_at: The time of this call on the client's monotonic clock.
+            max_age_s: Requests that arrive later than this after they were sent are returned. 0 means no limit.
+        """
         self.at_work()
-        client_queue = self._server.of(client)
-        is_old = client_queue.is_old(session, sent_at, good_for_s)
-        accepts = self._accepts()
+        return self._server.connect(channel, client, opened_at, max_age_s)
+
+    def _accept(self, client_queue: ClientQueue[Request], asks: list[Any], is_stale: bool) -> None:
+        """Start a batch of requests, or return them."""
+        accepts = not is_stale and self._accepts()
         for ask in asks:
-            if is_old or not (accepts or ask.ticket in client_queue.open):
-                client_queue.put(Returning(ask.ticket))
-            else:
+            if accepts:
                 self._admit(client_queue, ask)
+            else:
+                client_queue.put(Returning(ask.ticket))
         self._jobs.go()
-        if session != client_queue.session:  # at once: until the client knows it, its new messages look like old ones
-            return encode([SessionChanged(client_queue.session), *client_queue.ready()])
-        return encode(await self._server.take(client_queue))
 
     def _accepts(self) -> bool:
         """Whether this process takes new requests."""
@@ -354,8 +360,6 @@ class LongPollActor(ControlledActor):
 
     def _admit(self, client_queue: ClientQueue[Request], ask: Any) -> None:
         ticket = ask.ticket
-        if ticket in client_queue.open:  # sent twice
-            return
         if len(client_queue.open) >= REQUESTS_MAX:
             client_queue.put(Returning(ticket))
             return

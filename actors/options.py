@@ -100,7 +100,7 @@ _CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release
 _BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
 _USERS_NICENESS = 5  # at least, so that steps do not take the core from a coordinator; see decision 0033
 _CONTROL_CALLS_MAX = 16
-_WORK_CALLS_MAX = 10_000  # every caller holds a long poll or two; what is really worked on is bounded by the actors themselves
+_WORK_CALLS_MAX = 10_000  # the actors limit their own work
 
 
 @cache

@@ -12,7 +12,7 @@ import msgspec
 
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LongPollActor, OpenStore, Request
+from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, OpenStore, Request, RequestActor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, Score, Scored, VerdictRequest, decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
@@ -126,15 +126,16 @@ class VerifierSettings(msgspec.Struct, frozen=True):
 
     store: bytes | None = None
     slots: int | None = 256
-    hold_s: float = 2.0
     encryption_key: bytes | None = None
     breaker: str = ""
     deployment: str = ""
     engines: int = 1
 
 
-class VerifierActor(LongPollActor):
+class VerifierActor(RequestActor):
     """Judges outputs. `settings` = encoded `VerifierSettings`. `peer` makes a way to call an actor by its name."""
+
+    message_class = VerdictRequest
 
     def __init__(
         self,
@@ -149,7 +150,6 @@ class VerifierActor(LongPollActor):
         chosen: VerifierSettings = decode(settings, VerifierSettings)
         super().__init__(
             slots=chosen.slots,
-            hold_s=chosen.hold_s,
             store=chosen.store,
             encryption_key=chosen.encryption_key,
             load=load,
@@ -161,10 +161,6 @@ class VerifierActor(LongPollActor):
         self._engines: ClusterEngines | None = None
         self._pace = timings
         self._connections: ProviderConnections | None = None
-
-    async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
-        """Accept a batch of `VerdictRequest`; returns the finished verdicts as soon as there are any, after `hold_s` at the latest."""
-        return await self._poll(client, decode(batch, list[VerdictRequest]), sent_at, good_for_s, session)
 
     # --- one verdict ---------------------------------------------------------------------------------------------------------
 
@@ -210,7 +206,7 @@ class VerifierActor(LongPollActor):
         return self._engines
 
     async def load(self, definition: bytes) -> bytes:
-        """See `LongPollActor.load`; also records which engines its verifier will ask."""
+        """See `RequestActor.load`; also records which engines its verifier will ask."""
         loaded = await super().load(definition)
         engines = self._to_engines()
         compiled = self._definitions.get(decode(loaded, Loaded).identity)

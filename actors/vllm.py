@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LongPollActor, Request
+from agentraft_ray.actors.hosting import Request, RequestActor
 from agentraft_ray.actors.rpc.messages import EngineState, Reply, Score, Scored, decode, encode
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.runtime.sanitize import described
@@ -33,14 +33,15 @@ _SOURCE = "vllm"
 
 
 class VLLMSettings(msgspec.Struct, frozen=True):
-    """How the actor is made; `hold_s` = how long an exchange without replies is held."""
+    """The settings of an engine actor."""
 
     engine: EngineSettings
-    hold_s: float = 2.0
 
 
-class VLLMVerifierActor(LongPollActor):
+class VLLMVerifierActor(RequestActor):
     """Scores texts. `settings` = encoded `VLLMSettings`; `leave` ends the process, `start` starts an engine."""
+
+    message_class = Score
 
     def __init__(
         self,
@@ -51,17 +52,13 @@ class VLLMVerifierActor(LongPollActor):
         observing: bytes | None = None,
     ) -> None:
         chosen: VLLMSettings = decode(settings, VLLMSettings)
-        super().__init__(slots=None, hold_s=chosen.hold_s, store=None, encryption_key=None, load=None, open_store=None, observing=observing)
+        super().__init__(slots=None, store=None, encryption_key=None, load=None, open_store=None, observing=observing)
         self._settings = chosen.engine
         self._leave = leave
         self._start = start
         self._engine: EngineProcess | None = None
         if self._work_loop is not None:  # in Ray: it loads while the cluster starts
             self._work_loop.call_soon(self._running)
-
-    async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
-        """Accept a batch of `Score`; returns the finished scores as soon as there are any, after `hold_s` at the latest."""
-        return await self._poll(client, decode(batch, list[Score]), sent_at, good_for_s, session)
 
     async def ready(self, wait_s: float) -> bytes:
         """An `EngineState`, as soon as the engine has started or cannot, at the latest after `wait_s`."""

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.actors.control import Figures
-from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, LongPollActor, OpenStore, Request
+from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, OpenStore, Request, RequestActor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Answered, Reply, Returning, StepRequest, StepWaits, decode, encode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
@@ -113,7 +113,6 @@ class CoordinatorRecorder:
 
 _log = logging.getLogger("agentraft_ray")
 _PAUSE_S, _PAUSE_S_MAX = 0.05, 1.0
-_REQUESTS = list[StepRequest]
 _ASK_S = 60.0
 _SECRET_NAME = re.compile(r"(^|_)(API)?(KEY|TOKEN|SECRET|CREDENTIAL)S?(_|$)|PASSW|^AGENTRAFT_(STORE|CONFIG)$|^REDIS_URL$", re.IGNORECASE)
 _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
@@ -121,14 +120,13 @@ _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 class WorkerSettings(msgspec.Struct, frozen=True):
     """How a worker is made. `store` describes the store that it reads from, None for none; `slots` = steps at a time, None for as many as
-    come; `hold_s` = how long an exchange without replies is held. `ends_after_s` = the process of a worker for isolated steps ends so long
+    come. `ends_after_s` = the process of a worker for isolated steps ends so long
     after the time-out of a step that has not stopped by then; None: such a step is only abandoned. A worker that `asks` has neither store
     nor key: coordinators send it the outputs that its steps read. It forgets the secrets of its environment but `keeps`. `wrap` =
     ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where none may."""
 
     store: bytes | None = None
     slots: int | None = None
-    hold_s: float = 2.0
     max_payload_bytes: int = 8 * 1024 * 1024
     encryption_key: bytes | None = None
     ends_after_s: float | None = None
@@ -152,9 +150,10 @@ class OpenStep(Request):
         self.actor.end_step(self, running)
 
 
-class WorkerActor(LongPollActor):
+class WorkerActor(RequestActor):
     """Runs steps. `settings` = encoded `WorkerSettings`; `leave` ends the process, `peer` makes a way to call an actor by its name."""
 
+    message_class = StepRequest
     request_class = OpenStep
 
     def __init__(
@@ -170,7 +169,6 @@ class WorkerActor(LongPollActor):
         chosen: WorkerSettings = decode(settings, WorkerSettings)
         super().__init__(
             slots=chosen.slots,
-            hold_s=chosen.hold_s,
             store=chosen.store,
             encryption_key=chosen.encryption_key,
             load=load,
@@ -193,10 +191,6 @@ class WorkerActor(LongPollActor):
         self._lent = LentSlots(self._jobs, self._runner_of)
         lenders.add(self)
         self._is_doomed = False  # a step has overrun its time, and may not have stopped
-
-    async def exchange(self, client: str, batch: bytes, sent_at: float = 0.0, good_for_s: float = 0.0, session: str = "") -> bytes:
-        """Accept a batch of `StepRequest`; returns the finished replies as soon as there are any, after `hold_s` at the latest."""
-        return await self._poll(client, decode(batch, _REQUESTS), sent_at, good_for_s, session)
 
     # --- one step ------------------------------------------------------------------------------------------------------------
 

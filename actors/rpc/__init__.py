@@ -1,1 +1,1 @@
-"""How the actors of a cluster communicate: messages, long polling, and direct connections."""
+"""How the actors of a cluster communicate: messages, direct connections, and pools of workers."""

@@ -14,17 +14,18 @@ import socket
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import msgspec
 
 from agentraft_ray.actors.rpc import tcp
-from agentraft_ray.actors.rpc.frames import VERSION, Address, FrameProtocol
+from agentraft_ray.actors.rpc.frames import OPEN_CHANNEL, VERSION, Address, FrameProtocol
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
-from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, ClientReceiver, PeerLost
 from agentraft_ray.actors.rpc.tls import PrivateKey, server_name
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["Connection", "SocketPeer"]
+__all__ = ["ChannelConnection", "Connection", "SocketPeer"]
 
 Ping = Callable[[], Awaitable[bytes]]
 """A health check that does not use the connection. Returns an encoded `Pong`, or raises as `Peer.call` does."""
@@ -111,9 +112,13 @@ class Connection(FrameProtocol):
         call_id = self._last_call_id = self._last_call_id + 1
         self.send(encode((call_id, method, args)))
         self._calls[call_id] = result
-        if self._ping is not None and (self._watch is None or self._watch.done()):
-            self._watch = asyncio.ensure_future(self._watch_silence())
         return result
+
+    def send(self, frame: bytes) -> None:
+        """Send one frame, and check the peer if it stays silent."""
+        super().send(frame)
+        if self._ping is not None and not self.is_lost and (self._watch is None or self._watch.done()):
+            self._watch = asyncio.ensure_future(self._watch_silence())
 
     def close(self) -> None:
         """Close the connection. Open calls fail with PeerLost."""
@@ -190,6 +195,44 @@ class Connection(FrameProtocol):
         return pong if pong.incarnation == self.incarnation else None
 
 
+class ChannelConnection(Connection):
+    """A connection that carries one channel. Call `open`, then `start`."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._receiver: ClientReceiver | None = None
+
+    async def start(self, receiver: ClientReceiver, args: tuple[Any, ...]) -> None:
+        """Return once the actor has accepted the channel. Raises PeerLost."""
+        self._receiver = receiver
+        try:
+            await self.call(OPEN_CHANNEL, args)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the channel. The receiver is not called again."""
+        self._receiver = None
+        super().close()
+
+    def frame_received(self, frame: bytes) -> None:
+        if self._calls:  # the result of `start`
+            super().frame_received(frame)
+        elif self._receiver is not None:
+            self._frames_received += 1
+            self._receiver.message_received(frame)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        receiver, self._receiver = None if self._calls else self._receiver, None
+        super().connection_lost(exc)
+        if receiver is not None:
+            receiver.channel_closed(self._lost_error())
+
+    def _is_waiting(self) -> bool:
+        return super()._is_waiting() or (self._receiver is not None and self._receiver.is_waiting)
+
+
 async def _connect_tcp(address: Address) -> socket.socket:
     sock = socket.socket(tcp.family_of(address.host))
     try:
@@ -214,7 +257,7 @@ async def _close_with_loop(connection: Connection) -> AsyncGenerator[None, None]
 
 
 class SocketPeer(ABC):
-    """An actor that is called over one connection per event loop.
+    """An actor that is called over one connection per event loop. Each channel has a connection of its own.
 
     Args:
         name: The actor's name.
@@ -225,6 +268,7 @@ class SocketPeer(ABC):
         self.name = name
         self._control_methods = control_methods
         self._connections: dict[asyncio.AbstractEventLoop, asyncio.Future[Connection]] = {}
+        self._loops: WeakKeyDictionary[Connection, asyncio.AbstractEventLoop] = WeakKeyDictionary()  # including channels
 
     async def call(self, method: str, *args: Any) -> Any:
         """Call a method and return its result. Raises PeerLost if the actor is gone, and AgentRaftError if the method raises."""
@@ -232,16 +276,26 @@ class SocketPeer(ABC):
             return await (await self._connection()).call(method, args)
         result = await self._call_control(method, *args)
         if method == "ping":  # after a restart on another machine, an idle connection to the lost one still looks open
-            connection = _if_open(self._connections.get(asyncio.get_running_loop()))
-            if connection is not None and connection.incarnation not in {"", decode(result, Pong).incarnation}:
-                connection.abort(_GONE)
+            self._abort_outdated(decode(result, Pong).incarnation)
         return result
+
+    async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
+        """See `Peer.open_channel`."""
+        channel = ChannelConnection(self.name)
+        await self._open(channel)
+        await channel.start(receiver, args)
+        return channel
+
+    def _abort_outdated(self, incarnation: str) -> None:
+        for connection, loop in list(self._loops.items()):
+            if loop is asyncio.get_running_loop() and connection.incarnation not in {"", incarnation}:
+                connection.abort(_GONE)
 
     async def _connection(self) -> Connection:
         """Return the connection of the running event loop. Opens a new one if there is none, or if it is broken."""
         loop = asyncio.get_running_loop()
         connecting = self._connections.get(loop)
-        if connecting is None or (connecting.done() and _if_open(connecting) is None):
+        if connecting is None or (connecting.done() and not _is_open(connecting)):
             self._connections = {other: future for other, future in self._connections.items() if not other.is_closed()}
             connecting = self._connections[loop] = loop.create_task(self._open(Connection(self.name)))
             connecting.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may have given up
@@ -259,6 +313,7 @@ class SocketPeer(ABC):
         except OSError as error:
             self._forget_process()
             raise PeerLost(f"no connection to actor {self.name}: {type(error).__name__}: {error}", peer=self.name) from None
+        self._loops[connection] = asyncio.get_running_loop()
         return connection
 
     @abstractmethod
@@ -270,9 +325,6 @@ class SocketPeer(ABC):
         """Look the actor up by its name again before the next call."""
 
 
-def _if_open(connecting: asyncio.Future[Connection] | None) -> Connection | None:
-    """Return the connection if it was opened and is not lost."""
-    if connecting is None or not connecting.done() or connecting.cancelled() or connecting.exception() is not None:
-        return None
-    connection = connecting.result()
-    return None if connection.is_lost else connection
+def _is_open(connecting: asyncio.Future[Connection]) -> bool:
+    """Return True if a completed attempt to connect succeeded and its connection is not lost."""
+    return not connecting.cancelled() and connecting.exception() is None and not connecting.result().is_lost

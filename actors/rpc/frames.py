@@ -9,10 +9,13 @@ from typing import Any
 
 import msgspec
 
-__all__ = ["VERSION", "Address", "FrameProtocol"]
+__all__ = ["OPEN_CHANNEL", "VERSION", "Address", "FrameProtocol"]
 
-VERSION = 3
+VERSION = 4
 """The version of the wire format. Peers with different versions do not connect."""
+
+OPEN_CHANNEL = "open_channel"
+"""The call that turns a connection into a channel. After its result, every frame in either direction is a message of the channel."""
 
 MAX_FRAME_BYTES = 1024 * 1024 * 1024
 _HEADER = struct.Struct("!I")

@@ -18,8 +18,9 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.actors.rpc import tcp
-from agentraft_ray.actors.rpc.frames import VERSION, Address, FrameProtocol
+from agentraft_ray.actors.rpc.frames import OPEN_CHANNEL, VERSION, Address, FrameProtocol
 from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.tls import CertificateAuthority, PrivateKey, server_name
 from agentraft_ray.private_files import private_folder
 
@@ -37,7 +38,7 @@ _CALL = tuple[int, str, list[Any]]
 
 
 class Listener:
-    """A server for the public async methods of an actor. It belongs to the actor's work loop.
+    """A server for the public async methods of an actor, and for its `open_channel` method. It belongs to the actor's work loop.
 
     Args:
         actor: The object whose methods are called.
@@ -105,6 +106,11 @@ class Listener:
                 error = "".join(traceback.format_exception(raised))
         connection.send(encode((call_id, value, error)))
 
+    def open_channel(self, channel: Channel, args: list[Any]) -> Receiver:
+        """Pass a new channel to the actor, and return the receiver of its messages."""
+        receiver: Receiver = self._actor.open_channel(channel, *args)
+        return receiver
+
     async def _accept(self, server: socket.socket, context: ssl.SSLContext) -> None:
         """Accept TCP connections. `loop.create_server(ssl=...)` would neither limit nor report handshakes."""
         loop = asyncio.get_running_loop()
@@ -158,14 +164,33 @@ class _ServerConnection(FrameProtocol):
     def __init__(self, listener: Listener) -> None:
         super().__init__()
         self._listener = listener
+        self._receiver: Receiver | None = None  # set while the connection is a channel
 
     def frame_received(self, frame: bytes) -> None:
+        if self._receiver is not None:
+            self._receiver.message_received(frame)
+            return
         try:
             call_id, method, args = decode(frame, _CALL)
         except msgspec.MsgspecError:
             self.abort("a frame is not a call")
             return
-        self._listener.spawn(self._listener.serve(self, call_id, method, args))
+        if method == OPEN_CHANNEL:
+            self.send(encode((call_id, None, "")))
+            self._receiver = self._listener.open_channel(self, args)
+        else:
+            self._listener.spawn(self._listener.serve(self, call_id, method, args))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None:
+            receiver.channel_closed(PeerLost("the connection to a client is broken"))
+
+    def close(self) -> None:
+        """Close the connection after the buffered frames have been sent."""
+        self._receiver = None
+        if not self.transport.is_closing():
+            self.transport.close()
 
     def abort(self, reason: str) -> None:
         self._listener.rejections.add(reason)

@@ -31,6 +31,7 @@ from agentraft_ray.verifier.vllm.settings import Scores
 
 __all__ = [
     "COORDINATOR_FULL",
+    "MAX_UNACKNOWLEDGED",
     "UNKNOWN_DEFINITION",
     "Answered",
     "DefinitionMissing",
@@ -43,11 +44,11 @@ __all__ = [
     "Outcome",
     "Pong",
     "Reply",
+    "ReplyBatch",
     "Returning",
     "RunSubmission",
     "Score",
     "Scored",
-    "SessionChanged",
     "StepRequest",
     "StepWaits",
     "SubmissionAccepted",
@@ -124,15 +125,6 @@ class Returning(_Message, frozen=True, tag=5):
     why: str = ""
 
 
-class SessionChanged(_Message, frozen=True, tag=6):
-    """No reply, but what an exchange comes back with that does not name the present `session` of its client; the next one does.
-
-    Requests of other sessions of this client are unknown here, and new ones in their name are returned.
-    """
-
-    session: str
-
-
 class Scored(_Message, frozen=True, tag=7):
     """The scores that were asked for, or why there are none."""
 
@@ -156,6 +148,16 @@ class EngineState(_Message, frozen=True):
 
 
 Reply = Answered | DefinitionMissing | Returning | Scored
+
+MAX_UNACKNOWLEDGED = 2
+"""The number of request batches that may be in flight to one peer. A peer whose event loop is blocked receives no more than this."""
+
+
+class ReplyBatch(_Message, frozen=True):
+    """The replies that are ready, and the number of request batches received since the last message. An empty one is a heartbeat."""
+
+    acknowledged: int
+    replies: list[Reply | StepWaits]
 
 
 class Loaded(_Message, frozen=True):

@@ -1,4 +1,4 @@
-"""The client side of long polling: requests wait in one queue per pool, and every peer takes as many as it has room for.
+"""A client for a group of workers or verifiers: requests wait in one queue, go out in batches, and peers push their replies back.
 
 A lone request goes at once to the peer with the least to do; batches form only while the last ones are on their way. Requests that are open
 at a lost peer come back as lost; the pool waits for the peer and continues with the others.
@@ -14,21 +14,22 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 from agentraft_ray.actors.rpc.messages import (
+    MAX_UNACKNOWLEDGED,
     Answered,
     DefinitionMissing,
     Loaded,
     Pong,
     Reply,
+    ReplyBatch,
     Returning,
     Score,
-    SessionChanged,
     StepRequest,
     StepWaits,
     VerdictRequest,
     decode,
     encode,
 )
-from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.protocol.messages import StepRaised, VerdictReturned
@@ -40,15 +41,13 @@ __all__ = ["Pool"]
 _log = logging.getLogger("agentraft_ray")
 
 AnyRequest = StepRequest | VerdictRequest | Score
-_REPLIES = list[Reply | StepWaits | SessionChanged]
 
 BATCH_MAX = 256
-GATHER_S = 0.003  # requests gather for so long before a second exchange goes to a peer, unless they fill one: a message costs
+GATHER_S = 0.003  # requests gather for so long before a second batch goes to a peer, unless they fill one: a message costs
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
 QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
 _LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
 _ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
-_IN_FLIGHT_MAX = 2  # one exchange is worked on while the next one is on its way
 
 
 async def _confirmed() -> None:
@@ -61,8 +60,8 @@ class Pool:
     `on_replies` gets what came back, `on_lost` the requests that were open at a peer that was lost. `definitions` gives the encoded
     definition to load at a peer that does not know it. `max_credits` bounds what one peer holds at a time. Nothing new is sent while
     `is_late` holds: a coordinator whose lease is late must not start steps of runs that others may own. A peer that gets a message later
-    than `good_for_s` after it was sent (0: no limit) returns its requests: the sender may have been suspended meanwhile. A peer that no
-    longer knows us has restarted, or our successor has told it to forget us: it gets nothing before `confirm` returns, which has then made
+    than `good_for_s` after it was sent (0: no limit) returns its requests: the sender may have been suspended meanwhile. A peer may have
+    closed its channel because our successor told it to. Nothing is sent on the next channel before `confirm` returns, which has then made
     `is_late` true if there is a successor.
     """
 
@@ -96,7 +95,7 @@ class Pool:
         self.alone: deque[AnyRequest] = deque()
         self.messages = 0
         self.is_held = False
-        self.turn = asyncio.Lock()  # exchanges that have returned are processed in order
+        self.turn = asyncio.Lock()  # batches of replies are processed one at a time
         self._peers = [PoolPeer(self, actor) for actor in peers]
         self.kept_free: PoolPeer | None = None
         self._is_waking = False
@@ -136,8 +135,7 @@ class Pool:
         """The caller no longer waits for this request. True: it was never sent; else it is stopped, and its reply still comes."""
         for peer in self._peers:
             if ticket in peer.open:
-                peer.cancel(ticket)
-                return False
+                return peer.cancel(ticket)
         for queue in (self.queue, self.alone):
             for request in queue:
                 if request.ticket == ticket:
@@ -214,7 +212,7 @@ class Pool:
 
 
 class PoolPeer:
-    """One peer: what is open there, and the exchanges that are on their way."""
+    """One peer of a pool: its channel, and the requests that are open there. The requests are lost when the channel is."""
 
     def __init__(self, pool: Pool, actor: Peer) -> None:
         self.pool = pool
@@ -227,15 +225,17 @@ class PoolPeer:
         self._is_resting = False  # it has handed requests back
         self._rests_until = 0.0
         self._last_rest_s = 0.0
-        self._session = ""  # the peer has not said yet
-        self._in_flight = 0
-        self._sent_at = 0.0
-        self._on_their_way: list[list[AnyRequest]] = []
-        self._unanswered: dict[asyncio.Task[Any], float] = {}  # the task of each exchange -> since when it waits
+        self._channel: Channel | None = None
+        self._had_channel = False
+        self._unsent: list[AnyRequest] | None = None  # a list while the channel is being opened
+        self._unacknowledged = 0  # batches
+        self._gather_until = 0.0
+        self._replies: list[Reply | StepWaits] | None = None  # a list while received messages wait to be processed
+        self._silent_since = 0.0
         self._is_watching = False
+        self._loading = 0  # open requests that wait for their definition to load
         self._cancelled: set[int] = set()
         self._waits: set[int] = set()  # open requests whose steps wait for other runs, and keep no place meanwhile
-        self._generation = 0  # counts the times that the peer was lost; replies and failures from before a loss are ignored
         self._tasks: set[asyncio.Task[None]] = set()
 
     def load(self) -> int:
@@ -249,11 +249,16 @@ class PoolPeer:
 
     @property
     def has_room(self) -> bool:
-        """Whether an exchange may go there now."""
+        """Whether a batch may be sent now."""
         is_free = self.is_ready and not self.is_exclusive and self is not self.pool.kept_free
-        if not is_free or self.room <= 0 or self._in_flight >= _IN_FLIGHT_MAX:
+        if not is_free or self.room <= 0 or self._unacknowledged >= MAX_UNACKNOWLEDGED:
             return False
-        return not self._in_flight or len(self.pool.queue) >= BATCH_MAX or time.monotonic() - self._sent_at >= GATHER_S
+        return len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the peer owes replies, and therefore sends heartbeats."""
+        return len(self.open) > self._loading
 
     @property
     def is_ready(self) -> bool:
@@ -265,12 +270,17 @@ class PoolPeer:
         self.is_exclusive = is_alone
         for request in requests:
             self.open[request.ticket] = request
-        self._start(requests)
+        self._send(requests)
 
-    def cancel(self, ticket: int) -> None:
-        """Cancel a request that is open at the peer."""
+    def cancel(self, ticket: int) -> bool:
+        """Cancel an open request. Return True if it was never sent; otherwise its reply still arrives."""
+        if self._unsent and self.open[ticket] in self._unsent:
+            self._unsent.remove(self.open.pop(ticket))
+            self._settle()
+            return True
         self._cancelled.add(ticket)
         self._spawn(self._cancel([ticket]))
+        return False
 
     def check(self) -> None:
         """Send nothing there before it has answered a ping."""
@@ -278,96 +288,101 @@ class PoolPeer:
         self._spawn(self._check())
 
     def close(self) -> None:
-        """Cancel everything in progress."""
+        """Close the channel and cancel everything in progress."""
+        self.is_up = False
+        if self._channel is not None:
+            self._channel.close()
         for task in self._tasks:
             task.cancel()
 
-    def _start(self, requests: list[AnyRequest]) -> None:
-        self._in_flight += 1
-        self._on_their_way.append(requests)  # from here on: the answer that names a new incarnation may come before this exchange begins
-        self._sent_at = time.monotonic()
-        self._spawn(self._exchange(requests, self._generation))
+    def message_received(self, message: bytes) -> None:
+        """Queue a batch of replies. All batches that arrive before the peer's turn are processed together."""
+        batch: ReplyBatch = decode(message, ReplyBatch)
+        self._unacknowledged -= batch.acknowledged
+        self._silent_since = time.monotonic()
+        if self._replies is None:
+            self._replies = batch.replies
+            self._spawn(self._process_replies())
+        else:
+            self._replies += batch.replies
+
+    def channel_closed(self, error: PeerLost) -> None:
+        """Treat the open requests as lost."""
+        self._lost(error)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _exchange(self, requests: list[AnyRequest], generation: int) -> None:
-        if generation != self._generation:  # the peer was lost before this could begin, and the requests with it
-            return
-        sent_at = time.monotonic()  # before the check of the lease: if this process is suspended between the two, the message is an old one
-        if requests and self.pool.is_quiet():
-            self._in_flight -= 1
-            self._on_their_way.remove(requests)
+    def _send(self, requests: list[AnyRequest]) -> None:
+        now = time.monotonic()  # before the lease check: if this process is suspended between the two, the peer sees a stale batch
+        if self.pool.is_quiet():
             self._give_back(requests)
             return
-        self.pool.messages += 1
+        if self._channel is not None and self._unsent is None:
+            self.pool.messages += 1
+            self._channel.send(encode((now, requests)))
+        elif self._unsent is None:
+            self._unsent = list(requests)
+            self._spawn(self._connect())
+        else:
+            self._unsent += requests
+        self._unacknowledged += 1
+        self._gather_until = now + GATHER_S
+        if len(self.open) - self._loading == len(requests):  # the peer owed nothing until now
+            self._silent_since = now
+        if not self._is_watching:
+            self._is_watching = True
+            self._spawn(self._watch())
+
+    async def _connect(self) -> None:
+        """Open the channel, then send the requests that were assigned to the peer meanwhile."""
         try:
-            replies = await self._call(requests, sent_at)
+            self._channel = await self.actor.open_channel(self, self.pool.client, time.monotonic(), self.pool.good_for_s)
         except AgentRaftError as error:
-            async with self.pool.turn:  # replies that came before the loss are processed first
-                if generation == self._generation:
-                    self._lost(error)
+            self._lost(error)
             return
+        must_confirm, self._had_channel = self._had_channel, True
+        if must_confirm:  # only now: a successor that starts later closes the new channel
+            await self.pool.confirm()
+        requests, self._unsent, self._unacknowledged = self._unsent, None, 0
+        if requests:
+            self._send(requests)
+        self.pool.wake()
+
+    async def _process_replies(self) -> None:
         async with self.pool.turn:
             # Yield until pending appends and requests are sent, so that the store and the peers work while we process these replies.
-            for _ in range(_ROUNDS_TO_SEND if len(replies) >= _LONG_REPLIES_MIN else 0):
+            for _ in range(_ROUNDS_TO_SEND if len(self._replies or ()) >= _LONG_REPLIES_MIN else 0):
                 await asyncio.sleep(0)
-        await self._answered(requests, replies, generation)
-
-    async def _answered(self, requests: list[AnyRequest], replies: list[Reply | StepWaits | SessionChanged], generation: int) -> None:
-        session = replies[0].session if replies and isinstance(replies[0], SessionChanged) else self._session
-        if self._session not in {"", session}:
-            await self.pool.confirm()
-        if generation != self._generation:
-            return
-        self._in_flight -= 1
-        if session != self._session:
-            self._session = session
-            self._begin_anew()
-        self._on_their_way.remove(requests)
-        self._take(replies)
+        self._take_replies()
         self._settle()
 
     def _settle(self) -> None:
-        """Something has come back: there may be room for more. What is still open there is asked for."""
+        """Send more requests, now that some have come back."""
         if not self.open:
             self.is_exclusive = False
             if self.is_leaving:
                 self.pool.forget_left()
+        self._gather_until = 0.0
         self.pool.wake()
-        if self.open and not self._in_flight:
-            self._start([])
-
-    async def _call(self, requests: list[AnyRequest], sent_at: float) -> list[Reply | StepWaits | SessionChanged]:
-        pool, task = self.pool, asyncio.current_task()
-        assert task is not None
-        self._unanswered[task] = sent_at
-        if not self._is_watching:
-            self._is_watching = True
-            self._spawn(self._watch())
-        try:
-            data = await self.actor.call("exchange", pool.client, encode(requests), sent_at, pool.good_for_s, self._session)
-        finally:
-            del self._unanswered[task]
-        return decode(data, _REPLIES)
+        if self.open:
+            self._gather_until = time.monotonic() + GATHER_S
 
     async def _watch(self) -> None:
-        """Ping the peer whenever an exchange has had no answer for `stall_s`. One task watches all exchanges, while there are any."""
-        pinged_at = 0.0
-        while self._unanswered:
-            left_s = max(min(self._unanswered.values()), pinged_at) + self.pool.timings.stall_s - time.monotonic()
+        """Ping the peer whenever it owes replies and has been silent for `stall_s`."""
+        while self.is_waiting:
+            left_s = self._silent_since + self.pool.timings.stall_s - time.monotonic()
             if left_s > 0:
                 await asyncio.sleep(left_s)
                 continue
-            generation = self._generation
             try:
                 await self._ping()
             except AgentRaftError as error:
-                if generation == self._generation:
-                    self._lost(error)
-            pinged_at = time.monotonic()
+                self._lost(error)
+                return
+            self._silent_since = time.monotonic()
         self._is_watching = False
 
     async def _ping(self) -> None:
@@ -378,7 +393,8 @@ class PoolPeer:
         except TimeoutError:
             raise PeerLost(f"actor {self.name} does not answer", peer=self.name) from None
 
-    def _take(self, replies: list[Reply | StepWaits | SessionChanged]) -> None:
+    def _take_replies(self) -> None:
+        replies, self._replies = self._replies or [], None
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
@@ -386,7 +402,7 @@ class PoolPeer:
                 del self.open[reply.ticket]
                 good.append(reply)
                 continue
-            if isinstance(reply, SessionChanged) or (request := self.open.get(reply.ticket)) is None:
+            if (request := self.open.get(reply.ticket)) is None:
                 continue
             self._waits.discard(reply.ticket)
             if isinstance(reply, StepWaits):
@@ -408,6 +424,7 @@ class PoolPeer:
             else:
                 good.append(reply)
         for definition, requests in unloaded.items():
+            self._loading += len(requests)
             self._spawn(self._load(definition, requests))
         if good:
             self.pool.on_replies(good)
@@ -435,28 +452,22 @@ class PoolPeer:
 
     async def _load(self, definition: bytes, requests: list[AnyRequest]) -> None:
         """Load a definition on the peer, then send again what it could not do without it."""
-        generation, data = self._generation, self.pool.definitions(definition)
+        data = self.pool.definitions(definition)
         try:
             loaded = Loaded(b"", "InvalidConfig", "its definition is no longer known here") if data is None else None
             loaded = loaded or decode(await self.actor.call("load", data), Loaded)
         except AgentRaftError as error:
-            if generation == self._generation:
-                self._lost(error)
+            self._lost(error)
             return
-        if generation != self._generation:
-            return
-        again = [request for request in requests if request.ticket in self.open]
+        self._loading -= len(requests)
         if loaded.identity == definition:
-            if again and self.pool.is_quiet():
-                self._give_back(again)
-            elif again:
-                self._start(again)
+            self._send(requests)
             return
         why = loaded.message or "its modules make another pipeline than the one that was admitted"
         text = f"worker {self.name} cannot load the pipeline: {loaded.error or 'FingerprintMismatch'}: {why}"
-        for request in again:
+        for request in requests:
             del self.open[request.ticket]
-        self.pool.on_replies([_refused(request, text) for request in again])
+        self.pool.on_replies([_refused(request, text) for request in requests])
         self._settle()
 
     def _give_back(self, requests: list[AnyRequest]) -> None:
@@ -468,52 +479,43 @@ class PoolPeer:
         self._settle()
 
     def _lost(self, error: Exception) -> None:
-        """The peer is gone: what was open there is lost; come back to it when it answers again."""
-        self._generation += 1
-        self._in_flight, self.is_up, self.is_exclusive = 0, False, False
-        for task in self._unanswered:
-            task.cancel()
-        self._on_their_way.clear()
+        """Give up the channel and the open requests, and use the peer again once it answers."""
+        self.is_up = False
+        self._take_replies()  # replies that arrived before the loss count
+        self.close()
+        self._channel = self._unsent = None
+        self._unacknowledged = self._loading = 0
+        self.is_exclusive = self._is_watching = False
         self._waits.clear()
-        _log.warning("%s; %d requests that were open there are sent again", error, len(self.open))
-        self.pool.check_idle()
+        if self.open:
+            _log.warning("%s; %d requests that were open there are sent again", error, len(self.open))
+            self.pool.check_idle()
         self._spawn(self._hand_over())
 
     async def _hand_over(self) -> None:
-        """Let others have what was open there. The peer may be alive: a single call was lost, or its process is suspended. So it is told to
-        cancel everything before others start it, and again before it gets anything new; else it would start steps that they have
-        committed."""
-        tickets = list(self.open)
-        await self._cancel(tickets)
-        lost, self.open = list(self.open.values()), {}
-        self._cancelled.clear()
-        self.pool.on_lost(lost)
+        """Report the open requests as lost. The peer may be alive without knowing that its channel is closed, so it is first told to cancel
+        them; otherwise it could start steps that others have committed. A peer that misses this cancels them when it gets a new channel."""
+        if self.open:
+            await self._cancel(list(self.open))
+            lost, self.open = list(self.open.values()), {}
+            self._cancelled.clear()
+            self.pool.on_lost(lost)
+        self.pool.wake()
         if self.is_leaving:
             self.pool.forget_left()
         else:
-            await self._come_back(tickets)
-
-    def _begin_anew(self) -> None:
-        """The peer does not know the earlier requests: it has restarted while no exchange was open."""
-        here = {request.ticket for requests in self._on_their_way for request in requests}
-        lost = [request for request in self.open.values() if request.ticket not in here]
-        if lost:
-            _log.warning("%s does not know %d requests that were open there; they are sent again", self.name, len(lost))
-            for request in lost:
-                del self.open[request.ticket]
-                self._waits.discard(request.ticket)
-            self.pool.on_lost(lost)
+            await self._come_back()
 
     async def _check(self) -> None:
         try:
             await self._ping()
         except AgentRaftError:
-            await self._come_back([])
+            await self._come_back()
         else:
             self.is_up = True
             self.pool.wake()
 
-    async def _come_back(self, lost: list[int]) -> None:
+    async def _come_back(self) -> None:
         pauses = iter(self.pool.timings.return_pauses_s)
         down_since = time.monotonic()
         while True:
@@ -523,7 +525,6 @@ class PoolPeer:
                 break
             except AgentRaftError:
                 continue
-        await self._cancel(lost)
         _log.info("%s is back after %.1f s", self.name, time.monotonic() - down_since)
         self.is_up = True
         self.pool.wake()

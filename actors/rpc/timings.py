@@ -29,7 +29,7 @@ class Timings:
     room_wait_s: float = 1.0  # a submission to a full coordinator is answered at the latest, to be made again
     max_silent_s: float = 60.0  # a client that has not asked for so long is gone; it asks for its runs again when it comes back
     load_wait_s: float = 30.0  # a definition is refused if none of the workers that must load it answers for so long
-    stall_s: float = 10.0  # after this without an answer to an exchange, its peer is pinged
+    stall_s: float = 10.0  # a peer that owes replies and is silent for this long is pinged
     ping_s: float = 5.0  # a ping without an answer for so long: the peer is lost
     return_pauses_s: tuple[float, ...] = (0.05, 0.1, 0.2, 0.4, 0.8)  # between checks for a lost peer, then every second
     disown_s: float = 1.0  # to tell a worker whose requests to forget, before runs are taken over

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -11,8 +12,7 @@ from agentraft_ray import Pipeline, RulesVerifier, Verifier
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Loaded,
-    Reply,
-    SessionChanged,
+    ReplyBatch,
     StepRequest,
     StepWaits,
     VerdictRequest,
@@ -68,13 +68,15 @@ def _command_fields(fields: dict[str, Any]) -> dict[str, Any]:
 
 
 class Client:
-    """One coordinator as an actor sees it: requests under tickets of its own, replies by ticket."""
+    """One coordinator as an actor sees it: requests under tickets of its own, replies by ticket. It is also the actor's `Channel`."""
 
     def __init__(self, actor: WorkerActor | VerifierActor, of: CompiledPipeline, name: str = "client") -> None:
         self.actor = actor
         self.compiled = of
         self.name = name
-        self.session = ""
+        self.is_closed = False
+        self._receiver: Any = None
+        self._unread: list[Any] = []
         self.replies: dict[int, Any] = {}
         self.tickets = 0
 
@@ -98,18 +100,26 @@ class Client:
         identity = self.compiled.plan.fingerprint
         return {"ticket": self.tickets, "definition": identity, "run_id": "run", "task": TASK, "parents": parents}
 
-    async def exchange(self, *requests: StepRequest | VerdictRequest) -> list[Any]:
-        came = decode(
-            await self.actor.exchange(self.name, encode(list(requests)), session=self.session), list[Reply | StepWaits | SessionChanged]
-        )
-        if came and isinstance(came[0], SessionChanged):
-            self.session = came[0].session
-            if len(came) == 1:
-                return await self.exchange()
-        replies = [reply for reply in came if not isinstance(reply, StepWaits | SessionChanged)]
-        events = [(reply.ticket, reply.event if isinstance(reply, Answered) else reply) for reply in replies]
-        self.replies |= dict(events)
-        return [event for _, event in events]
+    async def exchange(self, *requests: StepRequest | VerdictRequest, age_s: float = 0.0) -> list[Any]:
+        """Send requests and let the actor start them. Return the first replies, or none if all requests have to wait."""
+        if self._receiver is None:
+            self._receiver = self.actor.open_channel(self, self.name, time.monotonic(), 100.0)
+        self._receiver.message_received(encode((time.monotonic() - age_s, requests)))
+        for _ in range(10 + 5 * len(requests)):
+            await asyncio.sleep(0)
+            if self._unread:
+                break
+        unread, self._unread = self._unread, []
+        return unread
+
+    def send(self, message: bytes) -> None:
+        for reply in decode(message, ReplyBatch).replies:
+            if not isinstance(reply, StepWaits):
+                self.replies[reply.ticket] = reply.event if isinstance(reply, Answered) else reply
+                self._unread.append(self.replies[reply.ticket])
+
+    def close(self) -> None:
+        self.is_closed = True
 
     async def ask(self, request: StepRequest | VerdictRequest) -> Any:
         """The reply to one request."""
@@ -117,9 +127,8 @@ class Client:
         return await self.reply(request.ticket)
 
     async def reply(self, ticket: int) -> Any:
-        async with asyncio.timeout(WAIT_S):
-            while ticket not in self.replies:
-                await self.exchange()
+        await until(lambda: ticket in self.replies, f"the reply to request {ticket}")
+        self._unread.clear()
         return self.replies[ticket]
 
 

@@ -24,10 +24,10 @@ from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, ClusterStore, StoreSpec, open_store
 from agentraft_ray.actors.coordinator import CoordinatorActor, CoordinatorSettings
 from agentraft_ray.actors.definitions import load_compiled
-from agentraft_ray.actors.hosting import LongPollActor
+from agentraft_ray.actors.hosting import RequestActor
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import RunSubmission, encode
-from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, ClientReceiver, PeerLost
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
@@ -47,6 +47,7 @@ from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.runtime.definitions import Definition
 from agentraft_ray.runtime.run_log import task_record
 from agentraft_ray.telemetry.tracing import current_trace
+from tests.actors.channels import LocalChannel
 
 WAIT_S = 20.0
 SERVER = "the store's server"  # `Faults` and `calls` know what coordinators write there as (SERVER, "append"), one for each script
@@ -155,7 +156,7 @@ class _Incarnation:
     def stop(self) -> None:
         """Cancel all that it does."""
         self.is_dead = True
-        if isinstance(self.actor, LongPollActor):
+        if isinstance(self.actor, RequestActor):
             self.actor._jobs.take_back()  # or its task pools, each of which is cancelled at once, would begin others
         for task in list(self.tasks):
             task.cancel()
@@ -243,6 +244,31 @@ class LocalPeer:
         await cluster.faults.after(self.name, method)
         await _frozen(self.caller)
         return task.result()
+
+    async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
+        """Open a channel. `Faults` and `calls` know its messages as (name, "channel"): "before" to the actor, "after" from it."""
+        cluster, caller, place = self.cluster, self.caller, (self.name, "channel")
+        await self.call("ping")
+        incarnation = cluster.incarnations.get(self.name)
+        if incarnation is None:
+            raise PeerLost(f"there is no actor {self.name} now", peer=self.name)
+
+        async def to_actor() -> None:
+            cluster.calls[place] += 1
+            await _frozen(caller)
+            await cluster.faults.before(*place)
+            await _frozen(incarnation)
+            await asyncio.sleep(0)  # an actor that the fault has killed receives nothing
+
+        async def to_caller() -> None:
+            await _frozen(incarnation)
+            await cluster.faults.after(*place)
+            await _frozen(caller)
+            await asyncio.sleep(0)
+
+        client = LocalChannel(transit=to_caller, is_dead=lambda: caller is not None and caller.is_dead)
+        server = LocalChannel(partial(cluster.within, incarnation), to_actor, lambda: incarnation.is_dead)
+        return client.connect(receiver, server, incarnation.actor, args)
 
 
 class Writing:
@@ -336,7 +362,7 @@ class LocalCluster:
         make[names.breaker(self.name)] = lambda incarnation: BreakerActor(
             encode(BreakerSettings("breakers", write_every_s=0.05, store_wait_s=1.0)), lambda: self._store_of(incarnation)
         )
-        reads = {"store": b"store", "hold_s": 0.2}
+        reads = {"store": b"store"}
         for name in self.workers:
             make[name] = lambda incarnation: WorkerActor(
                 encode(WorkerSettings(slots=self.worker_slots, **reads)),
@@ -351,7 +377,7 @@ class LocalCluster:
             self.begin(name)
 
     def _verifier(self, incarnation: _Incarnation) -> VerifierActor:
-        settings = VerifierSettings(b"store", self.verifier_slots, 0.2, breaker=names.breaker(self.name))
+        settings = VerifierSettings(b"store", self.verifier_slots, breaker=names.breaker(self.name))
         return VerifierActor(
             encode(settings),
             open_store=lambda _: self._reader_of(incarnation),

@@ -28,7 +28,7 @@ from agentraft_ray.actors.rpc.connection import Connection, SocketPeer
 from agentraft_ray.actors.rpc.frames import VERSION, Address
 from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, encode
-from agentraft_ray.actors.rpc.peer import PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, PeerLost
 from agentraft_ray.actors.rpc.tls import CertificateAuthority, PrivateKey, server_name
 from agentraft_ray.errors import AgentRaftError
 from tests.actors.hosted import until
@@ -40,10 +40,23 @@ CALL_FRAME = struct.pack("!I", len(CALL)) + CALL
 on_both_loops = pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 
 
+class Inbox(list[bytes | PeerLost]):
+    """A receiver that collects its messages and its loss."""
+
+    is_waiting = False
+    message_received = channel_closed = list.append
+
+
 class Actor:
     def __init__(self) -> None:
         self.calls: list[Any] = []
         self.gate = asyncio.Event()
+        self.inbox = Inbox()
+
+    def open_channel(self, channel: Channel, greeting: bytes) -> Inbox:
+        self.channel = channel
+        channel.send(greeting)
+        return self.inbox
 
     async def echo(self, *args: Any) -> Any:
         self.calls.append(args)
@@ -348,6 +361,46 @@ async def test_handshake_ends_when_peer_restarts(monkeypatch: pytest.MonkeyPatch
     async with no_socket_leaks():
         with socket.create_server(("127.0.0.1", 0)) as frozen, pytest.raises(PeerLost, match="its process is gone"):
             await asyncio.wait_for(connect(address_of(frozen), Pings(BLOCKED, RESTARTED)), 10)
+
+
+# --- channels ----------------------------------------------------------------------------------------------------------------
+
+
+@on_both_loops
+@pytest.mark.parametrize("closer", ["client", "server"])
+def test_channel_carries_messages_until_one_end_closes(run: Any, closer: str) -> None:
+    async def main() -> None:
+        async with no_socket_leaks(), listening() as listener:
+            inbox, actor, big = Inbox(), listener._actor, b"x" * 3_000_000
+            channel = await RemotePeer(listener).open_channel(inbox, b"hello")
+            channel.send(b"request")
+            await until(lambda: actor.inbox and inbox, "messages arrive in both directions")
+            if closer == "client":
+                channel.close()
+                await until(lambda: isinstance(actor.inbox[-1], PeerLost), "the server notices")
+                assert inbox == [b"hello"]
+            else:
+                actor.channel.send(big)
+                actor.channel.close()
+                await until(lambda: isinstance(inbox[-1], PeerLost), "the client notices")
+                assert (inbox[:-1], actor.inbox) == ([b"hello", big], [b"request"])
+
+    run(main())
+
+
+@pytest.mark.parametrize("is_waiting", [False, True], ids=["idle", "waiting"])
+async def test_channel_to_lost_machine_closes(listener: Listener, is_waiting: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_module, "_QUIET_S", 0.01)
+    peer, inbox = RemotePeer(listener), Inbox()
+    channel = await peer.open_channel(inbox, b"hello")
+    for _ in range(2):
+        peer.pings.pongs.put_nowait(RESTARTED)
+    inbox.is_waiting = is_waiting
+    if is_waiting:
+        channel.send(b"request")
+    else:
+        await peer.call("ping")
+    await until(lambda: inbox and "its process is gone" in str(inbox[-1]), "the channel closes")
 
 
 # --- authentication ----------------------------------------------------------------------------------------------------------

@@ -456,7 +456,7 @@ async def test_what_waits_at_a_worker_that_a_call_was_lost_to_does_not_begin_aft
     runs = [f"run{number}" for number in range(4)]
     followers += [await client.submit(short, run_id) for run_id in runs]
     await until(lambda: cluster.actor(holder)._jobs.queued, "some wait there")
-    cluster.faults.lose_after[holder, "exchange"] = 1
+    cluster.faults.lose_after[holder, "channel"] = 1
     gates.of("other").set()
     for subscriber in followers:
         assert (await client.result(subscriber)).success

@@ -113,7 +113,7 @@ async def test_a_worker_forgets_no_definition_that_it_works_with(monkeypatch: py
         return "It is done."
 
     working = load_compiled(definition(Pipeline([Step("work", work)])))
-    client = Client(WorkerActor(encode(WorkerSettings(hold_s=0.02))), working)
+    client = Client(WorkerActor(encode(WorkerSettings())), working)
     idle = [load_compiled(definition(saying(word))) for word in ("one", "two")]
     await client.actor.load(working.definition)
     request = client.work(definition=working.identity)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import EngineState, Pong, Returning, Score, Scored, decode, encode
+from agentraft_ray.actors.rpc.messages import EngineState, Returning, Score, Scored, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.verifier import ClusterEngines
 from agentraft_ray.actors.vllm import VLLMSettings, VLLMVerifierActor
@@ -19,8 +19,10 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm.process import EngineReady
 from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+from tests.actors.channels import LocalChannel
 from tests.actors.hosted import until
 from tests.actors.local_cluster import QUICK
+from tests.actors.scripted_peer import Scripted
 
 SETTINGS = EngineSettings(model="/models/judge", digest="d1")
 LOST = VerifierFault(FaultKind.SERVER_ERROR, "the engine of /models/judge is gone", "vllm")
@@ -77,7 +79,7 @@ class RestartingActor:
             self.engines.append(Engine(*words))
             return self.engines[-1]
 
-        self.actor = VLLMVerifierActor(encode(VLLMSettings(SETTINGS, hold_s=0.05)), leave=self.end, start=start)  # type: ignore[arg-type]
+        self.actor = VLLMVerifierActor(encode(VLLMSettings(SETTINGS)), leave=self.end, start=start)  # type: ignore[arg-type]
 
     def end(self, _: int) -> None:
         """What was asked is lost; Ray begins anew."""
@@ -86,13 +88,21 @@ class RestartingActor:
         self.begin()
 
     async def call(self, method: str, *args: Any) -> Any:
-        task = asyncio.ensure_future(getattr(self.actor, method)(*args))
-        self.calls.add(task)
-        task.add_done_callback(self.calls.discard)
+        task = self._spawn(getattr(self.actor, method)(*args))
         await asyncio.wait([task])
         if task.cancelled():
             raise PeerLost("it ended", peer=self.name)
         return task.result()
+
+    async def open_channel(self, receiver: Any, *args: Any) -> LocalChannel:
+        actor = self.actor
+        return LocalChannel().connect(receiver, LocalChannel(self._spawn, is_dead=lambda: self.actor is not actor), actor, args)
+
+    def _spawn(self, work: Any) -> asyncio.Task[Any]:
+        task = asyncio.ensure_future(work)
+        self.calls.add(task)
+        task.add_done_callback(self.calls.discard)
+        return task
 
 
 def engines_of(peer: RestartingActor) -> ClusterEngines:
@@ -120,33 +130,14 @@ async def test_what_is_given_up_is_taken_back_from_the_engine() -> None:
     await until(lambda: peer.engines[0].given_up == [["long"]], "the engine is told")
 
 
-class Restarted:
-    """Hands the first request of a batch back, as a restarted actor does, and answers the others; once something was cancelled."""
-
-    name = "engine"
-
-    def __init__(self) -> None:
-        self.asked = asyncio.Event()
-        self.cancelled = asyncio.Event()
-
-    async def call(self, method: str, *args: Any) -> Any:
-        if method == "ping":
-            return encode(Pong("incarnation", 4711, 0.0))
-        if method == "cancel":
-            self.cancelled.set()
-            return None
-        first, *others = decode(args[1], list[Score])
-        self.asked.set()
-        await self.cancelled.wait()
-        return encode([Returning(first.ticket), *(Scored(one.ticket, Scores([[1.0]], 1, "vllm-test-cpu")) for one in others)])
-
-
 async def test_a_request_that_was_given_up_and_comes_back_holds_up_no_other_one() -> None:
-    peer = Restarted()
+    peer = Scripted("engine", Score)
     asked = ClusterEngines("client", "local", 1, lambda _: peer, QUICK)
     given_up, other = (asyncio.create_task(asked.score(SETTINGS, ["text"])) for _ in range(2))
-    await peer.asked.wait()
+    await until(lambda: len(peer.got) == 2, "both are sent")
     given_up.cancel()
+    await until(lambda: peer.cancelled, "the engine is told")
+    peer.answer(Returning(peer.got[0]), Scored(peer.got[1], Scores([[1.0]], 1, "vllm-test-cpu")))
     async with asyncio.timeout(5):
         assert (await other).probabilities == [[1.0]]
 

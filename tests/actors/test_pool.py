@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -15,21 +15,17 @@ from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,
     Loaded,
-    Pong,
     Reply,
     Returning,
-    SessionChanged,
     StepRequest,
     StepWaits,
-    decode,
-    encode,
 )
-from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.messages import Call, RunStep, StepRaised, StepReturned
 from agentraft_ray.taxonomy import FailureCause
 from tests.actors.local_cluster import QUICK, until
+from tests.actors.scripted_peer import Scripted
 
 CALL = Call(OwnerToken(1, "owner"), 1)
 
@@ -40,54 +36,6 @@ def returned(ticket: int, data: bytes) -> Answered:
 
 def work(ticket: int) -> StepRequest:
     return StepRequest(ticket, b"definition", "run", RunStep(CALL, 0, 0, 0, 0, None, None, False), None, ())
-
-
-class Scripted:
-    """A peer that notes what it gets, and answers when the test says so."""
-
-    def __init__(self, name: str) -> None:
-        self.name = name
-        self.got: list[int] = []
-        self.batches: list[list[int]] = []
-        self.cancelled: list[int] = []
-        self.ready: list[Any] = []
-        self.on_work: Callable[[StepRequest], Any] | None = None
-        self.loads: Callable[[], Loaded] = lambda: Loaded(b"definition")
-        self.loaded = 0
-        self.is_dead = self.is_hung = False
-        self._news = asyncio.Event()
-
-    def answer(self, *replies: Any) -> None:
-        self.ready += replies
-        self._news.set()
-
-    async def call(self, method: str, *args: Any) -> Any:
-        if self.is_hung:
-            await asyncio.Event().wait()
-        if self.is_dead:
-            raise PeerLost("dead", peer=self.name)
-        if method == "ping":
-            return encode(Pong("incarnation", 1, 0.0))
-        if method == "cancel":
-            self.cancelled += args[1]
-            return None
-        if method == "load":
-            self.loaded += 1
-            return encode(self.loads())
-        requests = decode(args[1], list[StepRequest])
-        self.batches.append([one.ticket for one in requests])
-        self.got += self.batches[-1]
-        if self.on_work is not None:
-            self.ready += [reply for one in requests if (reply := self.on_work(one)) is not None]
-        if not self.ready:
-            self._news.clear()
-            news = asyncio.create_task(self._news.wait())
-            await asyncio.wait([news], timeout=0.05)
-            news.cancel()
-        if self.is_dead:
-            raise PeerLost("dead", peer=self.name)
-        replies, self.ready = self.ready, []
-        return encode(replies)
 
 
 class Seen:
@@ -186,7 +134,7 @@ async def test_what_was_open_at_a_peer_that_dies_while_it_is_leaving_is_lost_onc
         pool.send(work(2))
         await until(lambda: one.got and other.got, "both are at work")
         pool.replace_peers([other])
-        one.is_dead = True
+        one.die()
         await until(lambda: seen.lost == one.got, "it is lost")
         assert [peer.name for peer in pool._peers] == ["other"]
 
@@ -266,31 +214,52 @@ async def test_a_slow_peer_that_answers_pings_keeps_its_requests() -> None:
         await until(lambda: 1 in seen.replies, "its reply")
 
 
-async def test_what_died_between_two_exchanges_is_lost_and_what_is_on_its_way_is_not() -> None:
+async def test_idle_channel_is_reopened_without_a_loss() -> None:
     peer = Scripted("peer")
+    peer.on_work = lambda one: returned(one.ticket, b"")
     async with pooled(peer) as (pool, seen):
         pool.send(work(1))
-        await until(lambda: 1 in peer.got, "it is sent")
-        await until(lambda: len(peer.batches) > 1, "it is polled for")
+        await until(lambda: 1 in seen.replies, "its reply")
+        peer.disconnect()
         pool.send(work(2))
-        await until(lambda: 2 in peer.got, "the next one is on its way")
-        peer.answer(SessionChanged("another incarnation"))
-        await until(lambda: seen.lost, "the peer has begun a new incarnation")
-        assert seen.lost == [1]
-        peer.answer(returned(2, b""))
         await until(lambda: 2 in seen.replies, "its reply")
+        assert (peer.channels, seen.lost) == (2, [])
 
 
-async def test_what_was_lost_before_its_exchange_began_is_not_sent() -> None:
+async def test_requests_are_lost_when_the_channel_cannot_be_opened() -> None:
     peer = Scripted("peer")
+    peer.is_dead = True
     async with pooled(peer) as (pool, seen):
-        there = pool._peers[0]
-        there.push([work(1)])
-        there._lost(PeerLost("gone", peer="peer"))
-        await until(lambda: there.is_up, "it is back")
-        assert peer.got == []
-        assert seen.lost == [1]
-        assert there._in_flight == 0
+        pool.send(work(1))
+        await until(lambda: seen.lost == [1], "it is lost")
+        peer.is_dead = False
+        pool.send(work(2))
+        await until(lambda: peer.got == [2], "only the new request is sent")
+
+
+async def test_request_is_cancelled_while_the_channel_opens() -> None:
+    peer = Scripted("peer")
+    peer.accepts.clear()
+    async with pooled(peer) as (pool, _):
+        pool.send(work(1))
+        pool.send(work(2))
+        await until(lambda: not pool.waiting, "both are assigned to the peer")
+        assert pool.cancel(1)
+        peer.accepts.set()
+        await until(lambda: peer.got == [2], "only the other request is sent")
+
+
+async def test_blocked_peer_receives_at_most_two_batches() -> None:
+    blocked, other = Scripted("blocked"), Scripted("other")
+    blocked.acknowledges = False
+    async with pooled(blocked, other) as (pool, _):
+        for ticket in range(10):
+            pool.send(work(ticket))
+            await until(lambda ticket=ticket: ticket in blocked.got + other.got, "it is sent")
+        assert len(blocked.batches) == 2
+        blocked.answer()
+        pool.send(work(10))
+        await until(lambda: 10 in blocked.got, "it receives requests again")
 
 
 async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_others_begin_it() -> None:
@@ -300,23 +269,23 @@ async def test_a_peer_that_lives_has_ended_what_was_lost_with_a_call_before_othe
         pool.on_lost = lambda requests: ended_before.append(list(peer.cancelled))
         pool.send(work(1))
         await until(lambda: 1 in peer.got, "it is sent")
-        pool._peers[0]._lost(PeerLost("one call was lost", peer="peer"))
+        peer.disconnect()
         await until(lambda: ended_before, "it is handed on")
         assert ended_before == [[1]]
 
 
-async def test_a_peer_that_stood_still_ends_what_others_do_by_now_before_it_gets_anything_new() -> None:
+async def test_peer_that_was_given_up_gets_a_new_channel() -> None:
     peer = Scripted("peer")
     async with pooled(peer, stall_s=0.02, ping_s=0.02, disown_s=0.02) as (pool, seen):
         pool.send(work(1))
         await until(lambda: 1 in peer.got, "it is sent")
         peer.is_hung = True
         await until(lambda: seen.lost == [1], "it is given up")
-        peer.on_work = lambda one: returned(one.ticket, bytes(peer.cancelled))
+        peer.on_work = lambda one: returned(one.ticket, b"")
         pool.send(work(2))
         peer.is_hung = False
         await until(lambda: 2 in seen.replies, "it works again")
-        assert seen.replies[2] == returned(2, bytes([1]))
+        assert (peer.closed_channels, peer.channels) == (1, 2)
 
 
 async def test_full_pool_warns_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -348,7 +317,7 @@ async def test_a_step_that_waits_for_a_run_keeps_no_place_at_its_peer() -> None:
         await until(lambda: peer.got == [1, 2, 3], "there is room again")
 
 
-async def test_what_is_open_at_a_peer_is_fetched_though_the_request_after_it_was_held_back() -> None:
+async def test_replies_arrive_while_the_pool_is_held() -> None:
     peer = Scripted("peer")
     async with pooled(peer) as (pool, seen):
         pool.max_credits = 2
@@ -361,18 +330,6 @@ async def test_what_is_open_at_a_peer_is_fetched_though_the_request_after_it_was
         peer.answer(returned(1, b""))
         await until(lambda: 1 in seen.replies, "its reply")
         assert 3 not in peer.got
-
-
-async def test_what_is_about_to_be_sent_when_a_peer_begins_a_new_incarnation_is_not_lost_with_the_old_one() -> None:
-    peer = Scripted("peer")
-    async with pooled(peer) as (pool, seen):
-        there = pool._peers[0]
-        there.push([work(1)])
-        there._begin_anew()
-        await until(lambda: 1 in peer.got, "it is sent")
-        peer.answer(returned(1, b""))
-        await until(lambda: 1 in seen.replies, "its reply")
-        assert seen.lost == []
 
 
 async def test_nothing_new_is_sent_while_the_pool_is_held() -> None:
@@ -417,22 +374,12 @@ async def test_what_one_batch_of_replies_leads_to_is_sent_before_the_next_one_is
 
 
 async def test_replies_that_came_just_before_their_peer_died_count() -> None:
-    exchanges: list[asyncio.Future[bytes]] = []
-
-    class Held(Scripted):
-        async def call(self, method: str, *args: Any) -> Any:
-            if method != "exchange":
-                return await super().call(method, *args)
-            exchanges.append(asyncio.get_running_loop().create_future())
-            return await exchanges[-1]
-
-    async with pooled(Held("a")) as (pool, seen):
-        for ticket in range(20):
+    peer = Scripted("peer")
+    async with pooled(peer) as (pool, seen):
+        for ticket in range(21):
             pool.send(work(ticket))
-        await until(lambda: len(exchanges) == 1, "the first exchange")
-        pool.send(work(20))
-        await until(lambda: len(exchanges) == 2, "the second exchange")
-        exchanges[0].set_result(encode([returned(ticket, b"x") for ticket in range(20)]))
-        exchanges[1].set_exception(PeerLost("dead", peer="a"))
+        await until(lambda: len(peer.got) == 21, "all are sent")
+        peer.answer(*(returned(ticket, b"x") for ticket in range(20)))
+        peer.die()
         await until(lambda: bool(seen.lost), "the loss")
     assert (list(seen.replies), seen.lost) == (list(range(20)), [20])

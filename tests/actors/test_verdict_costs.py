@@ -73,7 +73,7 @@ async def test_a_verdict_that_is_called_off_or_overdue_comes_back_with_its_bill(
 
     done = asyncio.Event()
     model = Deaf()
-    here = await actor(judge(model), hold_s=0.01)
+    here = await actor(judge(model))
     called_off = here.judge()
     await here.exchange(called_off)
     await until(lambda: model.asked == 1, "the first call")

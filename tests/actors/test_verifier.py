@@ -65,7 +65,7 @@ def verdict(reply: Any) -> VerificationResult:
 
 async def test_a_batch_of_instant_verdicts_comes_back_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(step_runner, "HELD_S_MAX", 60.0)
-    here = await client(RulesVerifier(), hold_s=60)
+    here = await client(RulesVerifier())
     replies = await here.exchange(*(here.judge("" if k % 2 else "A sentence.") for k in range(100)))
     assert [verdict(reply).passed for reply in replies] == [True, False] * 50
 
@@ -121,7 +121,7 @@ async def test_a_verifier_that_hangs_is_answered_for() -> None:
                 return None
         return VerificationResult.ok()
 
-    here = await client(By(hangs), hold_s=60)
+    here = await client(By(hangs))
     hanging, fine = here.judge(attempt=1, timeout_s=0.05), here.judge()
     await here.exchange(hanging, fine)
     assert verdict(await here.reply(fine.ticket)).passed
@@ -149,7 +149,7 @@ async def test_verdicts_are_bounded_in_number_and_can_be_called_off() -> None:
         await opened.wait()
         return VerificationResult.ok()
 
-    here = await client(By(waits), hold_s=0.01, slots=3)
+    here = await client(By(waits), slots=3)
     requests = [here.judge() for _ in range(5)]
     await here.exchange(*requests)
     await until(lambda: begun == 3, "three are asked")

@@ -12,6 +12,7 @@ import pytest
 
 from agentraft_ray import Step, StepContext
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Returning, decode
+from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.worker import WorkerActor
 from agentraft_ray.checkpoint.codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
@@ -51,7 +52,7 @@ class Gate:
         return "through"
 
 
-# --- the exchange ------------------------------------------------------------------------------------------------------------
+# --- requests ----------------------------------------------------------------------------------------------------------------
 
 
 async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +63,7 @@ async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch
         tasks.add(asyncio.current_task())
         return await instant(ctx)
 
-    async with at_work(compiled([Step("a", step)]), hold_s=60) as client:
+    async with at_work(compiled([Step("a", step)])) as client:
         replies = await client.exchange(*(client.work(run_id=f"r{k}") for k in range(100)))
         assert [output(reply) for reply in replies] == [f"r{k} a the goal 1" for k in range(100)]
         assert len(tasks) == 1
@@ -70,7 +71,7 @@ async def test_a_batch_of_instant_steps_comes_back_whole_in_one_task(monkeypatch
 
 async def test_steps_that_wait_hold_nobody_back() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("gate", gate.step, after=()), Step("a", instant, after=())]), hold_s=60) as client:
+    async with at_work(compiled([Step("gate", gate.step, after=()), Step("a", instant, after=())])) as client:
         requests = [client.work(k % 2) for k in range(20)]
         replies = await client.exchange(*requests)
         while len(replies) < 10:
@@ -88,7 +89,7 @@ async def test_a_long_batch_lets_what_is_done_leave_early() -> None:
         time.sleep(0.005)
         return 1
 
-    async with at_work(compiled([Step("a", busy)]), hold_s=60) as client:
+    async with at_work(compiled([Step("a", busy)])) as client:
         requests = [client.work() for _ in range(40)]
         assert 0 < len(await client.exchange(*requests)) < 40
         for request in requests:
@@ -109,7 +110,7 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
 
     gate = Gate()
     of = compiled([Step("outer", outer, after=()), Step("inner", inner, after=()), Step("gate", gate.step, after=())], limits=ONE_THREAD)
-    async with at_work(of, slots=1, hold_s=0.05) as client:
+    async with at_work(of, slots=1) as client:
         first, second = client.work(0), client.work(1)
         await client.exchange(first, second)
         assert output(await client.reply(first.ticket)) == "through"
@@ -120,16 +121,6 @@ async def test_a_step_that_waits_for_a_run_lends_its_slot_and_its_thread() -> No
         gate.opened.set()
         for request in gates:
             assert output(await client.reply(request.ticket)) == "through"
-
-
-async def test_a_request_that_is_sent_twice_runs_once() -> None:
-    gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01) as client:
-        request = client.work()
-        assert await client.exchange(request, request) == await client.exchange(request) == []
-        gate.opened.set()
-        assert output(await client.reply(request.ticket)) == "through"
-        assert gate.begun == 1
 
 
 async def test_two_clients_have_tickets_of_their_own() -> None:
@@ -164,7 +155,7 @@ async def test_a_definition_that_does_not_load_is_a_value(error: Exception) -> N
 
 async def test_a_worker_that_drains_ends_what_runs_and_gives_the_rest_back() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01, slots=1) as client:
+    async with at_work(compiled([Step("a", gate.step)]), slots=1) as client:
         runs, queued, late = client.work(), client.work(), client.work()
         assert await client.exchange(runs, queued) == []
         await client.actor.drain()
@@ -198,7 +189,7 @@ async def test_with_slots_only_so_many_steps_run_at_a_time_and_the_others_do_not
 
 async def test_one_step_is_cancelled_and_the_others_continue() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01, slots=2) as client:
+    async with at_work(compiled([Step("a", gate.step)]), slots=2) as client:
         first, second, third = (client.work() for _ in range(3))
         await client.exchange(first, second, third)
         await client.actor.cancel("client", [first.ticket, 999])
@@ -214,7 +205,7 @@ async def test_one_step_is_cancelled_and_the_others_continue() -> None:
 
 async def test_a_queued_step_that_is_cancelled_never_begins() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01, slots=1) as client:
+    async with at_work(compiled([Step("a", gate.step)]), slots=1) as client:
         runs, queued = client.work(), client.work()
         await client.exchange(runs, queued)
         await client.actor.cancel("client", [queued.ticket])
@@ -227,7 +218,7 @@ async def test_a_queued_step_that_is_cancelled_never_begins() -> None:
 
 async def test_a_cancellation_that_overtakes_its_request_still_counts() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01) as client:
+    async with at_work(compiled([Step("a", gate.step)])) as client:
         await client.exchange()
         request = client.work()
         await client.actor.cancel("client", [request.ticket])
@@ -238,7 +229,7 @@ async def test_a_cancellation_that_overtakes_its_request_still_counts() -> None:
 
 async def test_cancel_comes_from_another_thread() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=60) as client:
+    async with at_work(compiled([Step("a", gate.step)])) as client:
         request = client.work()
         reply = asyncio.create_task(client.ask(request))
         await until(lambda: gate.begun, "it runs")
@@ -256,7 +247,7 @@ async def test_a_step_that_ignores_its_cancellation_answers_once() -> None:
             ended.set()
         return "done all the same"
 
-    async with at_work(compiled([Step("a", stubborn, after=()), Step("b", instant, after=())]), hold_s=0.01) as client:
+    async with at_work(compiled([Step("a", stubborn, after=()), Step("b", instant, after=())])) as client:
         request = client.work()
         await client.exchange(request)
         await client.actor.cancel("client", [request.ticket])
@@ -296,7 +287,7 @@ async def test_a_sync_step_waits_for_a_thread_on_nobodys_time() -> None:
 @pytest.mark.parametrize(("limits", "expected"), [(Limits(), 50), (Limits(max_step_threads=3), 3)])
 async def test_worker_applies_max_step_threads_of_the_pipeline(limits: Limits, expected: int, caplog: pytest.LogCaptureFixture) -> None:
     release = threading.Event()
-    async with at_work(compiled([Step("a", lambda ctx: release.wait(60))], limits=limits), hold_s=0.01) as client:
+    async with at_work(compiled([Step("a", lambda ctx: release.wait(60))], limits=limits)) as client:
         requests = [client.work() for _ in range(50)]
         await client.exchange(*requests)
         await until(lambda: client.actor._figures()["running"] == 50 and not client.actor._figures()["queued"], "all steps are accepted")
@@ -415,19 +406,13 @@ async def test_a_step_sees_its_context_and_its_parents() -> None:
         assert (reply.cost.tokens, reply.cost.usd) == (5, 0.25)
 
 
-async def test_the_work_of_a_client_that_stays_away_is_stopped() -> None:
+async def test_steps_are_cancelled_when_their_channel_closes() -> None:
     gate = Gate()
-    async with at_work(compiled([Step("a", gate.step)]), hold_s=0.01) as client:
-        now = [0.0]
-        client.actor._server._clock = lambda: now[0]
+    async with at_work(compiled([Step("a", gate.step)])) as client:
         await client.exchange(*(client.work() for _ in range(3)))
-        now[0] = 61.0
-        client.actor._server.sweep()
+        client._receiver.channel_closed(PeerLost("broken"))
         await until(lambda: gate.cancelled == 3, "its steps are cancelled")
         assert (await client.actor.stats())["clients"] == 0
-        gate.opened.set()
-        assert isinstance(await client.ask(client.work()), Returning), "it was sent to what is gone"
-        assert output(await client.ask(client.work())) == "through"
 
 
 async def test_thousands_of_steps_that_wait_and_do_not_all_come_back() -> None:

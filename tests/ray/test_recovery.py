@@ -110,7 +110,7 @@ def connections_to(pid: int) -> int:
 def test_new_pipelines_reuse_worker_connections(hardy: Cluster) -> None:
     for retries in range(10):
         assert all(one.success for one in hardy.map(QUICKSTART, [Task("connections")], max_retries=retries))
-    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= hardy.coordinators
+    assert 1 <= connections_to(pid_of(hardy, "worker//0")) <= 2 * hardy.coordinators  # one for calls, one for requests
 
 
 def test_takeover_needs_no_worker_connection(hardy: Cluster) -> None:
