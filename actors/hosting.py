@@ -397,6 +397,7 @@ class RequestActor(ControlledActor):
 
     def _forget(self, requests: Iterable[Request]) -> None:
         for request in requests:
+            self._called_off(request)  # closes a step's journal, which would take the cancellation for one made by step code
             self._end(request, Returning(request.ask.ticket))
 
     # --- for subclasses: see `JobHost` -------------------------------------------------------------------------------------

@@ -109,6 +109,27 @@ async def test_a_worker_that_stood_still_while_its_step_went_elsewhere_makes_no_
     await cluster.check("run")
 
 
+async def test_disowned_step_ends_while_it_is_in_a_call(start: Start) -> None:
+    cluster = await start(workers=1, slots=1)
+    begun: list[int] = []
+
+    async def tool() -> int:
+        begun.append(1)
+        if len(begun) == 1:
+            await asyncio.Event().wait()
+        return len(begun)
+
+    async def calls(ctx: StepContext) -> int:
+        return await ctx.call(tool, name="tool")
+
+    client = await cluster.client()
+    subscriber = await client.submit(client.host([Step("agent", calls)]), "run")
+    await until(lambda: begun, "the call")
+    await cluster.actor(cluster.workers[0]).disown("local/0:", "")
+    assert (await client.result(subscriber)).output == 2
+    assert [record.stage for record, _ in await cluster.records("run") if isinstance(record, CallRecorded)] == ["ended"]
+
+
 async def test_a_question_holds_no_worker_and_its_answer_repeats_no_call(start: Start) -> None:
     cluster = await start(workers=1, slots=1)
     agent = Agent(holds=False)
