@@ -218,7 +218,7 @@ class Cluster(ClusterClient):
         pipeline: Pipeline | str | Coordinator,
         tasks: Iterable[Task] | AsyncIterable[Task],
         *,
-        max_concurrency: int = 1_000,
+        max_concurrency: int | None = None,
         progress: bool | Callable[[Progress], None] = False,
         **settings: Any,
     ) -> Results:
@@ -227,7 +227,7 @@ class Cluster(ClusterClient):
         `max_concurrency` tasks run at once; further ones are taken from `tasks` as these end. `progress`: a line on standard error, or a
         function of `Progress`. `settings` are those of `wrap` but for `on_event`. Runs that wait for a person come last, as
         results that wait, unless they were decided by then; they do not count towards `max_concurrency`.
-        `map` waits through transient failures.
+        By default `max_concurrency` is 1,000, and reaching it logs a warning. `map` waits through transient failures.
         Tasks with their own ids can be mapped again after a crash: finished runs are answered from their logs, the rest resume.
         """
         coordinator = self._without_hook(pipeline, settings)

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 from typing import Any
 
 from agentraft_ray.actors.rpc.messages import Outcome
+from agentraft_ray.client.window import Window
 from agentraft_ray.cluster.client import CLOSED, ClusterClient, Subscriber
 from agentraft_ray.cluster.progress import Progress, ProgressLine, Tally
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
@@ -44,15 +45,13 @@ class Results:
         cluster: ClusterClient,
         compiled: CompiledPipeline,
         tasks: Iterable[Task] | AsyncIterable[Task],
-        max_concurrency: int,
+        max_concurrency: int | None,
         progress: bool | Callable[[Progress], None],
     ) -> None:
-        if max_concurrency < 1:
-            raise InvalidConfig(f"max_concurrency={max_concurrency} must be at least 1")
         self._cluster = cluster
         self._compiled = compiled
         self._tasks = tasks
-        self._at_a_time = max_concurrency
+        self._window = Window(max_concurrency)
         self._tally = Tally(len(tasks) if isinstance(tasks, Sized) else None)
         self._report = ProgressLine() if progress is True else progress or None
         self._under_way = 0
@@ -75,7 +74,7 @@ class Results:
     def _each_result(self, tasks: Iterator[Task]) -> Iterator[RunResult]:
         more = True
         while more or self._under_way:
-            has_room = more and self._busy < self._at_a_time
+            has_room = more and self._window.has_capacity(self._busy)
             if has_room:
                 task = next(tasks, None)
                 if task is None:
@@ -137,7 +136,7 @@ class Results:
             await self._has_room(room)
 
     async def _has_room(self, room: asyncio.Event) -> None:
-        while self._busy >= self._at_a_time:
+        while not self._window.has_capacity(self._busy):
             room.clear()
             await room.wait()
 

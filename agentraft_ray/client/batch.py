@@ -7,7 +7,8 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
+from agentraft_ray.client.window import Window
+from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
 from agentraft_ray.result import RunResult
@@ -35,16 +36,14 @@ class Batch:
         self,
         drive: Callable[[Task | str], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
-        max_concurrency: int,
+        max_concurrency: int | None,
         retry_s: float,
         stop: asyncio.Event | None = None,
         on_waiting: Callable[[], None] = lambda: None,
     ) -> None:
-        if max_concurrency < 1:
-            raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
         self._drive = drive
         self._undecided = undecided
-        self._max_concurrency = max_concurrency
+        self._window = Window(max_concurrency)
         self._retry_s = retry_s
         self._stop = stop or asyncio.Event()
         self._on_waiting = on_waiting
@@ -62,7 +61,7 @@ class Batch:
         items = iter(wanted)
         try:
             while True:
-                while len(self._tasks) < self._max_concurrency and not self._stop.is_set() and (item := next(items, None)) is not None:
+                while self._window.has_capacity(len(self._tasks)) and not self._stop.is_set() and (item := next(items, None)) is not None:
                     task = asyncio.create_task(self._drive_through_outages(item))
                     task.add_done_callback(self._done.put_nowait)
                     self._tasks.add(task)

@@ -137,7 +137,7 @@ class Coordinator:
             with contextlib.suppress(asyncio.CancelledError):
                 await work
 
-    async def map(self, tasks: Iterable[Task], *, max_concurrency: int = 64) -> AsyncIterator[RunResult]:
+    async def map(self, tasks: Iterable[Task], *, max_concurrency: int | None = None) -> AsyncIterator[RunResult]:
         """Run many tasks, and yield their results in the order in which the runs end.
 
         A task that cannot start gives a failed result. Transient failures, such as provider outages, are waited out. Runs that wait for a
@@ -147,7 +147,7 @@ class Coordinator:
 
         Args:
             tasks: The tasks. The next one is taken only when it can start.
-            max_concurrency: The maximum number of runs in progress.
+            max_concurrency: The maximum number of runs in progress. By default it is 1,000, and reaching it logs a warning.
 
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.

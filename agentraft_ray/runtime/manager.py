@@ -50,6 +50,7 @@ from agentraft_ray.runtime.recovery import Recovery, refuse_unreadable, rewound_
 from agentraft_ray.runtime.run_log import AcknowledgedLogs, PendingAdmission, RunLogs, append_entry, conflict, is_partial, is_same
 from agentraft_ray.runtime.scheduler import Executor, Scheduler
 from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
+from agentraft_ray.throttled_log import ThrottledWarning
 
 __all__ = ["OUTAGES", "Adoption", "AtCapacity", "RunManager"]
 
@@ -130,6 +131,7 @@ class RunManager(Generic[P]):
         self._persistent = persistent
         self._max_runs = max_runs
         self._capacity_wait_s = capacity_wait_s
+        self._at_capacity = ThrottledWarning()
         self._mirror = mirror
         self._collects_commits = collects_commits
         self._on_event = on_event
@@ -210,6 +212,10 @@ class RunManager(Generic[P]):
                 if free < 0:
                     break
                 count += 1
+            if count < len(new):
+                self._at_capacity.log(
+                    "Submissions are waiting because %d runs are in progress. Raise the setting max_runs.", self._max_runs
+                )
             if count or not new or not may_wait or loop.time() >= deadline:
                 return count
             self._has_left.clear()

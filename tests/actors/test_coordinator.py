@@ -498,7 +498,7 @@ async def test_an_open_breaker_parks_many_runs_and_all_of_them_finish(start: Sta
     await cluster.check(*[f"run{n}" for n in range(30)])
 
 
-async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start: Start) -> None:
+async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start: Start, caplog: pytest.LogCaptureFixture) -> None:
     cluster = await start(max_runs=3)
     gate = asyncio.Event()
     most = 0
@@ -520,6 +520,7 @@ async def test_a_full_coordinator_lets_submissions_wait_and_others_through(start
     assert (await other.result(followed)).success
     assert most <= 3
     await cluster.check(*[f"run{n}" for n in range(12)])
+    assert caplog.text.count("Raise the setting max_runs") == 1
 
 
 async def test_runs_that_wait_for_people_keep_no_others_out(start: Start) -> None:

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from agentraft_ray import Limits, Pipeline, Step, StepContext, Task, Verifier, VerifyInput, wrap
+from agentraft_ray.client import window
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.thread_pool import ThreadPool
 
@@ -101,6 +102,17 @@ async def test_queued_sync_steps_warn_once(caplog: pytest.LogCaptureFixture) -> 
     steps = [Step(f"s{number}", lambda ctx: "done", after=()) for number in range(20)]
     assert (await wrap(Pipeline(steps), store="memory", limits=Limits(max_step_threads=1)).run(Task("queue"))).success
     assert caplog.text.count("Raise Limits(max_step_threads=)") == 1
+
+
+@pytest.mark.parametrize(("max_concurrency", "warnings"), [(None, 1), (2, 0)])
+async def test_map_warns_only_at_its_default_limit(
+    max_concurrency: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(window, "_DEFAULT_SIZE", 2)
+    coordinator = wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory")
+    results = coordinator.map([Task("t") for _ in range(6)], max_concurrency=max_concurrency)
+    assert [result.success async for result in results] == [True] * 6
+    assert caplog.text.count("Set max_concurrency=") == warnings
 
 
 def test_to_thread_is_not_limited_by_the_cpu_count() -> None:
