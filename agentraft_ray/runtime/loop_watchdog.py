@@ -32,6 +32,7 @@ class WatchedLoop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
         self._asked_at: float | None = None  # when the loop was asked for a heartbeat that it has not sent
+        self._suspect = ""  # the job that was running at the previous check
         self._named: set[str] = set()
 
     def watch(self) -> None:
@@ -48,11 +49,9 @@ class WatchedLoop:
             with _changing:
                 _watched.discard(self)
         elif self._asked_at is not None:
-            blocked_s = time.monotonic() - self._asked_at
-            if blocked_s >= _BLOCKED_S:
-                self._name(loop, blocked_s)
+            self._name(loop, time.monotonic() - self._asked_at)
         elif self._busy():
-            self._asked_at = time.monotonic()
+            self._asked_at, self._suspect = time.monotonic(), ""
             loop.call_soon_threadsafe(self._on_heartbeat)
 
     def _on_heartbeat(self) -> None:
@@ -61,7 +60,8 @@ class WatchedLoop:
     def _name(self, loop: asyncio.AbstractEventLoop, blocked_s: float) -> None:
         task = asyncio.current_task(loop)
         what = "" if task is None else self._running(task)
-        if what and what not in self._named:
+        previous, self._suspect = self._suspect, what  # a loop that is busy with many short jobs is not blocked by any of them
+        if blocked_s >= _BLOCKED_S and what and what == previous and what not in self._named:
             self._named.add(what)
             where = at_work(thread=self._thread)
             _log.warning(

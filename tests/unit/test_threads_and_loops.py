@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, wrap
+from agentraft_ray.runtime import loop_watchdog
 from agentraft_ray.verifier import VerifyInput
 
 tenant = contextvars.ContextVar("tenant", default="nobody")
@@ -162,3 +163,15 @@ def test_a_step_that_blocks_its_event_loop_is_named_in_the_log(caplog: pytest.Lo
     assert wrap(Pipeline([Step("ask", blocking)]), store="memory").run_sync(Task("t", id="r")).success
     assert "step 'ask' of run r has blocked its event loop" in caplog.text
     assert "test_threads_and_loops.py" in caplog.text
+
+
+async def test_watchdog_does_not_blame_short_steps_on_a_busy_loop(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(loop_watchdog, "_BLOCKED_S", 0.0)
+    jobs = iter(["first", "second", "slow", "slow"])
+    watched = loop_watchdog.WatchedLoop(lambda: True, lambda _: next(jobs))
+    watched._loop = asyncio.get_running_loop()
+    for _ in range(5):
+        watched.look()
+    assert [message.split()[0] for message in caplog.messages if "has blocked" in message] == ["slow"]
