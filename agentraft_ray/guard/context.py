@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
 
+from agentraft_ray.blocking import user_threads
 from agentraft_ray.guard.tools import bind_arguments, function_of, name_of
 from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import Task
@@ -161,8 +161,7 @@ class GuardTrace(_BaseTrace):
             result = self.reader(request)
             if not inspect.isawaitable(result):
                 return result
-            with concurrent.futures.ThreadPoolExecutor(1) as thread:  # this thread may have an event loop of its own
-                return thread.submit(asyncio.run, _resolved(result)).result()
+            return user_threads.submit(asyncio.run, _resolved(result)).result()  # this thread may have an event loop of its own
         except Exception as error:
             self._reads.note_error(error)
             raise
