@@ -44,30 +44,29 @@ def requiring_permit(function: Callable[..., Any], guard: object, tool: str) -> 
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise InvalidConfig(f"guard.effect expects a function that returns its result, got the generator {tool!r}. List it in effects=.")
 
-    def check(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-        permit = _permit.get()
-        if permit is None or not permit.is_valid or permit.guard is not guard or permit.tool != tool:
-            raise NonRetryableError(
-                f"the effect {tool!r} was called without a verdict from its guard. Make it a tool of an agent that has guard=, "
-                "or call it with ctx.once(..., guard=guard)."
-            )
-        received = bind_arguments(function, args, kwargs)
-        if changed := [name for name, value in permit.arguments.items() if not _is_same(received.get(name, value), value)]:
-            raise NonRetryableError(
-                f"the effect {tool!r} must receive the arguments that its guard checked, got other values for {changed}."
-            )
-
     @functools.wraps(function)
     async def async_effect(*args: Any, **kwargs: Any) -> Any:
-        check(args, kwargs)
+        _check_permit(function, guard, tool, args, kwargs)
         return await function(*args, **kwargs)
 
     @functools.wraps(function)
     def effect(*args: Any, **kwargs: Any) -> Any:
-        check(args, kwargs)
+        _check_permit(function, guard, tool, args, kwargs)
         return function(*args, **kwargs)
 
     return async_effect if inspect.iscoroutinefunction(function) else effect
+
+
+def _check_permit(function: Callable[..., Any], guard: object, tool: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+    permit = _permit.get()
+    if permit is None or not permit.is_valid or permit.guard is not guard or permit.tool != tool:
+        raise NonRetryableError(
+            f"the effect {tool!r} was called without a verdict from its guard. Make it a tool of an agent that has guard=, "
+            "or call it with ctx.once(..., guard=guard)."
+        )
+    received = bind_arguments(function, args, kwargs)
+    if changed := [name for name, value in permit.arguments.items() if not _is_same(received.get(name, value), value)]:
+        raise NonRetryableError(f"the effect {tool!r} must receive the arguments that its guard checked, got other values for {changed}.")
 
 
 def _is_same(received: Any, checked: Any) -> bool:

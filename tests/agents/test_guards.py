@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
-from agentraft_ray import Guard, GuardTrace, Pipeline, RunResult, Step, Task, agents, wrap
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray import Guard, GuardTrace, LLMVerifier, Pipeline, RunResult, Step, Task, agents, wrap
+from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit
+from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.drivers import FRAMEWORKS
 
@@ -105,10 +107,19 @@ def strands_step(model: Model, functions: list[Any], guard: Any, delegates: bool
 
     def make_agent() -> Agent:
         chat = OpenAIModel(client=model.client, model_id="any")
-        inner = Agent(chat, name="inner", tools=[*map(tool, functions), *mcp], interventions=[HumanInTheLoop()] * approve)
+        inner = Agent(
+            chat,
+            name="inner",
+            tools=[*(one if hasattr(one, "tool_name") else tool(one) for one in functions), *mcp],
+            interventions=[HumanInTheLoop()] * approve,
+        )
         return Agent(chat, tools=[inner.as_tool(name="delegate")]) if delegates else inner
 
     return agents.strands(make_agent, guard=guard)
+
+
+class Parcel(BaseModel):
+    kilos: int
 
 
 class Shop:
@@ -156,6 +167,8 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(framework: str,
     shop, trace = Shop(), list[Any]()
     turns = (refunds("150"), refunds("100"), refunds("100"))  # each framework converts the text before the rule compares it
     model = Model([("delegate", {"input": "delegated"})], inner=turns) if delegates else Model(*turns)
+    if delegates:
+        shop.guard.before("delegate", lambda **arguments: arguments["input"] == "delegated")
     step = step_for(framework, model, [shop.refund], shop.guard, delegates=delegates)
     if delegates:
         result = await coordinator_for(step, traces=trace).run(TASK)
@@ -163,7 +176,7 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(framework: str,
         result = (await check_replay(lambda store: coordinator_for(step, store, trace), TASK, side_effects=shop.paid)).result
     assert "The call of refund was blocked and did not run. Refund at most the total." in result.output
     assert (result.output.count("paid 100 EUR"), shop.paid, result.steps[0].attempts) == (2, [100], 1)
-    assert trace == [("refund", "blocked"), ("refund", "succeeded"), ("refund", "succeeded")]
+    assert trace == [("delegate", "succeeded")] * delegates + [("refund", "blocked"), ("refund", "succeeded"), ("refund", "succeeded")]
 
 
 @each_framework
@@ -222,6 +235,66 @@ async def test_unknown_name_is_rejected_before_the_model_is_called(framework: st
     with pytest.raises(InvalidConfig, match=message):
         result = await run(step_for(framework, Model(), [refund], guard))  # Strands creates its agent when the step starts
         raise InvalidConfig(str(result.error) if not result.cost.tokens else "")
+
+
+@each_framework
+async def test_tool_objects_with_injected_and_nested_parameters(framework: str) -> None:
+    from agents import RunContextWrapper, function_tool
+    from langchain.tools import ToolRuntime
+    from langchain.tools import tool as langchain_tool
+    from pydantic_ai import RunContext, Tool
+    from strands import ToolContext
+    from strands import tool as strands_tool
+
+    context, decorate = {
+        "langgraph": (ToolRuntime, langchain_tool),
+        "openai_agents": (RunContextWrapper[Any], function_tool),
+        "pydantic_ai": (RunContext[Any], Tool),
+        "strands": (ToolContext, strands_tool(context="runtime")),
+    }[framework]
+
+    def ship(runtime: Any, parcel: Any, express: bool = False) -> str:
+        """Ship a parcel."""
+        return "shipped"
+
+    ship.__annotations__ |= {"runtime": context, "parcel": Parcel}
+    guard, seen = Guard(), list[Any]()
+    checked = guard.effect(ship)
+    guard.before(decorate(checked), lambda parcel, express: seen.append((dict(parcel), express)) is None)  # type: ignore[func-returns-value]
+    model = Model([("ship", {"parcel": {"kilos": "2"}, "express": "false"})])
+    result = await run(step_for(framework, model, [decorate(checked) if framework == "strands" else checked], guard))
+    assert "shipped" in str(result.output), result.error
+    assert seen == [({"kilos": 2}, False)]
+
+
+async def test_langgraph_node_receives_the_block_of_a_sync_call() -> None:
+    from langchain.tools import tool
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    shop = Shop()
+    refund = tool(shop.refund)
+
+    def pay(state: Any) -> dict[str, Any]:
+        with pytest.raises(ActionBlocked, match="at most the total"):
+            refund.invoke({"amount": 150})
+        return {"messages": [("assistant", "Blocked.")]}
+
+    graph = StateGraph(MessagesState).add_node(pay).add_edge(START, "pay").compile()
+    assert (await run(agents.langgraph(graph, guard=shop.guard))).output == "Blocked."
+
+
+async def test_llm_verifier_sees_the_call_and_the_conversation() -> None:
+    shop = Shop()
+    rejection = {**PASS, "verdict": "SCOPE_CREEP", "hint": "Ask for the order first."}
+    async with ModelServer(lambda asked: Reply(verdict=rejection)) as server:
+        judge = LLMVerifier.openai(model="any", api_key="key", base_url=server.base_url("openai"), rubric="Never refund blindly.")
+        shop.guard.before("refund", judge)
+        result = await run(step_for("pydantic_ai", Model(refunds(77)), [shop.refund], shop.guard))
+    [asked] = server.asked
+    assert [
+        text for text in ("Call the tool refund", "77", TASK.goal, "Never refund blindly.") if text not in asked.system + asked.user
+    ] == []
+    assert ("Ask for the order first." in result.output, shop.paid) == (True, [])
 
 
 def test_function_that_has_another_tool_name_is_rejected() -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import Guard, Pipeline, RulesVerifier, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import GroundingVerifier
 
 pytestmark = pytest.mark.ray
@@ -99,3 +100,31 @@ async def test_trace_redaction_and_effects(cluster: Cluster) -> None:
     assert (true.status, invented.status) == ("succeeded", "failed")
     for result in (true, invented):
         assert [(one.step, one.arguments, one.result) for one in result.effects] == [("refund", {"card": "***", "notes": ""}, 1250)]
+
+
+async def test_guard_blocks_asks_and_records(cluster: Cluster, tmp_path: Path) -> None:
+    guard, file = Guard(), tmp_path / "refunds"
+
+    @guard.effect
+    def pay_back(amount: int) -> int:
+        with file.open("a") as out:
+            out.write(f"{amount} ")
+        return amount
+
+    guard.before(pay_back, lambda trace, amount: amount <= trace.read(len, "x" * 100), name="limit")
+    guard.before(pay_back, lambda trace: len(trace.calls) != 1 or VerificationResult.abstain(), name="second try")
+
+    async def support(ctx: StepContext) -> int:
+        try:
+            return await ctx.once("refund", pay_back, 150, guard=guard)
+        except ActionBlocked:
+            return await ctx.once("refund", pay_back, 100, guard=guard)
+
+    async with wrap(Pipeline([support], "journal-guard"), verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        task = Task("Refund")
+        waiting = await coordinator.run(task)
+        await coordinator.answer(task.id, "yes")
+        result = await coordinator.resume(task.id)
+    assert (waiting.status, result.output, file.read_text()) == ("waiting", 100, "100 ")
+    for one in (waiting, result):
+        assert [(call.rule, call.arguments) for call in one.blocked] == [("limit", {"amount": 150})]
