@@ -180,7 +180,7 @@ class ServerCalls:
     async def read_stream(self, key: str, cursor: str, timeout_s: float) -> list[tuple[bytes, dict[bytes, bytes]]]:
         """Wait for the entries of a stream after `cursor`, on a connection that no other call needs."""
         queues = (await self.here()).queues
-        block_ms = max(1, int(min(timeout_s, self._address.timeout_s * 0.8) * 1000))  # the reply must come before the socket times out
+        block_ms = max(1, int(min(timeout_s, self._address.timeout_s / 2) * 1000))  # the reply must come before the socket times out
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:

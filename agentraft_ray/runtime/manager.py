@@ -929,6 +929,7 @@ class RunManager(Generic[P]):
                 follower.failed(run.run_id, self._closed_error(run.run_id), run)
         if self._timer is not None:
             self._timer.cancel()
+        self.scheduler.appends.clear()  # otherwise a cancelled batch would start the next one
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()

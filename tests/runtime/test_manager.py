@@ -20,7 +20,7 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.runtime import command_queue
@@ -144,6 +144,18 @@ async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
         gate.set()
         assert (await second).success
     assert calls == ["r"]
+
+
+async def test_close_leaves_no_task_when_the_store_hangs() -> None:
+    class HangingStore(InMemoryCheckpointStore):
+        async def append(self, entry: AppendEntry) -> Answer:
+            return await asyncio.Future()
+
+    limits = Limits(drain_s=0.01, max_batch_runs=1)
+    async with asyncio.timeout(WAIT_S), wrap(Pipeline([work]), store=HangingStore(), limits=limits) as coordinator:
+        for number in range(8):
+            await coordinator.submit(Task("slow", id=f"r{number}"))
+    assert not [task for task in asyncio.all_tasks() if "_append" in repr(task)]
 
 
 async def test_coordinator_approves_only_the_reviewed_output() -> None:
