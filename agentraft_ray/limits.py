@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import math
+from collections.abc import Container
+from dataclasses import dataclass, fields
 from typing import Literal
 
 from agentraft_ray.errors import InvalidConfig
@@ -122,29 +124,41 @@ class Limits:
 
 @dataclass(frozen=True)
 class ProviderLimits:
-    """Of the requests that one process sends to one model of one provider, and of the breaker that all processes share for it."""
+    """Limits on the requests of a verifier to one model, given as `LLMVerifier(limits=)`.
 
-    max_concurrency: int = 64  # concurrent requests; as many threads, if the provider's package blocks
-    max_waiting: int = 2_000  # requests that wait for room; further ones are refused
+    Attributes:
+        max_concurrency: The maximum number of concurrent requests from each process.
+        max_waiting: The maximum number of requests that queue in each process. Further requests are retried later.
+        call_timeout_s: The time limit for one request, in seconds.
+        connect_timeout_s: The time limit for opening a connection, in seconds.
+        thinking_tokens: Output tokens added to `max_tokens` for a model whose reasoning cannot be disabled.
+        failure_threshold: The number of consecutive failed requests that opens the model's breaker. A cluster shares this breaker.
+        cooldown_s: How long the breaker stays open, in seconds.
+
+    Raises:
+        InvalidConfig: A value is out of range.
+    """
+
+    max_concurrency: int = 64
+    max_waiting: int = 2_000
     call_timeout_s: float = 60.0
     connect_timeout_s: float = 5.0
-    thread_idle_s: float = 1.0  # a thread without work ends after this: a run leaves none behind
-    grace_s: float = 2.0  # what may be sent again within this is waited for; what takes longer parks the step
-    busy_retry_s: float = 5.0  # a request that found no room comes back after this
-    rate_limit_pause_s: float = 2.0  # where the provider names no time; doubled every time
-    max_rate_limit_pause_s: float = 60.0
-    quota_pause_s: float = 300.0  # where the provider names no time
-    max_retry_after_s: float = 24 * 3600.0  # what a provider may ask for
-    thinking_tokens: int = 2_000  # on top of max_tokens, for a model whose thinking cannot be switched off
-    max_adaptations: int = 6  # things that a server turned out not to know, and that are left out from then on
-    failure_threshold: int = 5  # failures in a row that open the breaker of a model, from however many runs
+    thinking_tokens: int = 2_000
+    failure_threshold: int = 5
     cooldown_s: float = 30.0
-    probe_ttl_s: float = 90.0  # longer than a call may take
 
     def __post_init__(self) -> None:
-        whole = (self.max_concurrency, self.max_waiting, self.failure_threshold)
-        if min(whole) < 1 or min(self.call_timeout_s, self.connect_timeout_s, self.thread_idle_s, self.cooldown_s) <= 0:
-            raise InvalidConfig(f"limits of a provider take numbers over 0, not {self!r}")
+        _check_numbers(self, may_be_zero={"thinking_tokens"})
+
+
+def _check_numbers(limits: Limits | ProviderLimits, may_be_zero: Container[str]) -> None:
+    for field in fields(limits):
+        value, is_integer = getattr(limits, field.name), field.type == "int"
+        is_number = isinstance(value, int if is_integer else (int, float)) and not isinstance(value, bool)
+        if not is_number or not 0 <= value < math.inf or (value == 0 and field.name not in may_be_zero):
+            sign = "non-negative" if field.name in may_be_zero else "positive"
+            kind = ("integer" if is_integer else "number") + (" (seconds)" if field.name.endswith("_s") else "")
+            raise InvalidConfig(f"{type(limits).__name__}.{field.name} must be a {sign} {kind}, got {value!r}.")
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,8 @@ from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["BreakerPolicy", "Denied", "LocalPermit", "Outcome", "Permit", "ScopeStatus", "ScopedBreakers", "provider_policy"]
 
+_PROBE_TTL_IN_CALLS = 1.5  # a probe of a provider must outlive its request
+
 Outcome = Literal["success", "failure", "error", "released"]
 """How the work under a permit ended. "error" (the code broke) and "released" say nothing about a scope; the plain breaker counts errors."""
 
@@ -67,7 +69,8 @@ class BreakerPolicy:
 
 def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
     """The policy for requests to a provider's model. One run is enough to open it: what stops its requests stops everybody's."""
-    return BreakerPolicy(limits.failure_threshold, limits.cooldown_s, runs_min=1, probe_ttl_s=limits.probe_ttl_s)
+    probe_ttl_s = min(_PROBE_TTL_IN_CALLS * limits.call_timeout_s, BreakerPolicy().permit_ttl_s)
+    return BreakerPolicy(limits.failure_threshold, limits.cooldown_s, runs_min=1, probe_ttl_s=probe_ttl_s)
 
 
 class Permit(msgspec.Struct, frozen=True, gc=False):

@@ -49,6 +49,8 @@ __all__ = [
     "secrets_of",
 ]
 
+MAX_ADAPTATIONS = 6  # request options that a server may reject before the request fails; each is omitted from then on
+
 
 async def complete(config: ProviderConfig, system: str, user: str, left_s: float) -> Completion | VerifierFault:
     """One request to a model, through its rate limiter, answered within `left_s` seconds. Never raises but for a cancellation.
@@ -78,7 +80,7 @@ async def _send(
     client: Any, connections: ProviderConnections, config: ProviderConfig, system: str, user: str, timeout_s: float
 ) -> Completion | VerifierFault:
     answer: Completion | VerifierFault
-    for _ in range(config.limits.max_adaptations + 1):
+    for _ in range(MAX_ADAPTATIONS + 1):
         traits = _traits(connections, config)
         answer = await client.send(config, traits, system, user, timeout_s)
         if not isinstance(answer, VerifierFault) or answer.kind is not FaultKind.BAD_REQUEST:

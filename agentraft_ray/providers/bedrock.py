@@ -25,6 +25,7 @@ from agentraft_ray.thread_pool import ThreadPool
 __all__ = ["open_client"]
 
 _REGION = "us-east-1"
+_THREAD_IDLE_S = 1.0  # short, so that a run leaves no thread behind
 _STOPS = {
     "end_turn": StopReason.COMPLETE,
     "stop_sequence": StopReason.COMPLETE,
@@ -54,7 +55,7 @@ async def open_client(config: ProviderConfig) -> BedrockClient:
     """A client of the region, or the endpoint, that `config` names."""
     limits = config.limits
     advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_concurrency=)."
-    threads = ThreadPool("agentraft-bedrock", limits.max_concurrency, advice, idle_timeout_s=limits.thread_idle_s)
+    threads = ThreadPool("agentraft-bedrock", limits.max_concurrency, advice, idle_timeout_s=_THREAD_IDLE_S)
     return BedrockClient(await threads.run(_make, config), threads)
 
 

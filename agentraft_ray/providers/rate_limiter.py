@@ -18,6 +18,14 @@ Outcome = Literal["success", "failure", "released"]
 _FAILURES = frozenset({FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED, FaultKind.AUTH})
 _SHUTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
 
+_GRACE_S = 2.0  # a request waits through a shorter pause; a longer one suspends the step
+_BUSY_RETRY_S = 5.0  # the retry delay of a request that found the queue full
+_MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
+# Pauses for responses without Retry-After. The pause for a rate limit doubles each time.
+RATE_LIMIT_PAUSE_S = 2.0
+_MAX_RATE_LIMIT_PAUSE_S = 60.0
+QUOTA_PAUSE_S = 300.0
+
 
 class EndpointGuard(Protocol):
     """Decides whether a rate limiter may send requests: the breakers of this process, or those of its cluster."""
@@ -131,7 +139,7 @@ class RateLimiter:
                 turn.set_result(None)
 
     def _busy(self, why: str) -> VerifierFault:
-        return VerifierFault(FaultKind.BUSY, f"nothing was sent: {why}", self.name, self.limits.busy_retry_s)
+        return VerifierFault(FaultKind.BUSY, f"nothing was sent: {why}", self.name, _BUSY_RETRY_S)
 
     # --- permits ---------------------------------------------------------------------------------------------------------------
 
@@ -144,11 +152,11 @@ class RateLimiter:
                 async with asyncio.timeout_at(ends_at):
                     answer = await guard.enter(self.name, self.limits)
             except TimeoutError:
-                return self._shut_fault(self.limits.busy_retry_s)
+                return self._shut_fault(_BUSY_RETRY_S)
             if not isinstance(answer, float):
                 return answer
             self.window = 1
-            if answer > self.limits.grace_s or loop.time() + answer > ends_at:
+            if answer > _GRACE_S or loop.time() + answer > ends_at:
                 shut = self._shut_fault(answer)
                 self._turn_away(shut)
                 return shut
@@ -198,11 +206,11 @@ class RateLimiter:
         if fault.kind not in _SHUTS:
             return None
         if fault.retry_after_s is not None:
-            return min(self.limits.max_retry_after_s, fault.retry_after_s)
+            return min(_MAX_RETRY_AFTER_S, fault.retry_after_s)
         if fault.kind is FaultKind.OVERLOADED:  # one of many; the breaker counts them
             return None
         if fault.kind is FaultKind.QUOTA:
-            return self.limits.quota_pause_s
+            return QUOTA_PAUSE_S
         self._limited_in_a_row += 1
-        doubled_s = self.limits.rate_limit_pause_s * 2.0 ** min(self._limited_in_a_row - 1, 30)
-        return min(self.limits.max_rate_limit_pause_s, doubled_s)
+        doubled_s = RATE_LIMIT_PAUSE_S * 2.0 ** min(self._limited_in_a_row - 1, 30)
+        return min(_MAX_RATE_LIMIT_PAUSE_S, doubled_s)

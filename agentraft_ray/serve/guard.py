@@ -19,6 +19,9 @@ from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
 __all__ = ["SPARING", "Guard", "Rates", "RequestSlots", "Shares", "room_for"]
 
+_BODY_TIMEOUT_S = 30.0
+_BURST_S = 2.0  # a client may send the requests of this many seconds together
+
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
@@ -49,7 +52,7 @@ class Guard:
         self._app = app
         self._settings = settings
         self._tokens = tokens
-        self._rates = Rates(settings.requests_per_s, settings.requests_burst)
+        self._rates = Rates(settings.requests_per_s, max(1, int(_BURST_S * settings.requests_per_s)))
         self._in_flight = Shares(room_for(settings.max_connections), "requests")
         self._hosts = {"localhost", "127.0.0.1", "::1", settings.host.strip("[]"), *settings.allowed_hosts}
 
@@ -127,7 +130,7 @@ class Guard:
             raise _too_large(limit)
         body = bytearray()
         try:
-            async with asyncio.timeout(self._settings.body_s):
+            async with asyncio.timeout(_BODY_TIMEOUT_S):
                 while True:
                     message = await receive()
                     if message["type"] != "http.request":
@@ -138,7 +141,7 @@ class Guard:
                     if not message.get("more_body"):
                         break
         except TimeoutError:
-            raise Refusal(408, "too-slow", f"the request did not arrive within {self._settings.body_s:g} s") from None
+            raise Refusal(408, "too-slow", f"the request did not arrive within {_BODY_TIMEOUT_S:g} s") from None
         is_delivered = False
 
         async def replay() -> Message:

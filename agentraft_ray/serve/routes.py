@@ -47,6 +47,8 @@ from agentraft_ray.verifier.calibration import Calibration
 
 __all__ = ["run_router", "store_router", "stream_router"]
 
+_HEARTBEAT_S = 15.0  # keeps proxies from closing a silent event stream
+
 _bearer = HTTPBearer(auto_error=False, description="a token of this server; the guard has looked at it before")  # for the document
 
 
@@ -478,7 +480,7 @@ async def follow_changes(services: Serving, _: Reader, __: Streaming) -> Respons
 
 
 def _streamed(services: Services, source: AsyncIterator[T], encode: Callable[[T], bytes]) -> Response:
-    body = frames(source, encode, services.settings.heartbeat_s, services.closing)
+    body = frames(source, encode, _HEARTBEAT_S, services.closing)
     return StreamingResponse(body, media_type=EVENT_STREAM, headers={"cache-control": "no-store", "x-accel-buffering": "no"})
 
 

@@ -52,38 +52,38 @@ class PipelineSettings(BaseModel):
 
 
 class ServeSettings(LayeredSettings):
-    """Each can be given as an argument, as ``AGENTRAFT_SERVE_PORT=8700``, under ``[serve]`` in ``agentraft.toml``, or under
-    ``[tool.agentraft.serve]`` in ``pyproject.toml``; the first of these wins."""
+    """The deployment settings of an HTTP server.
+
+    Sources in order of precedence: arguments, environment variables (``AGENTRAFT_SERVE_PORT=8700``), ``[serve]`` in ``agentraft.toml``,
+    and ``[tool.agentraft.serve]`` in ``pyproject.toml``.
+    """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_SERVE_", extra="forbid", frozen=True)
     table: ClassVar[str] = "serve"
     what: ClassVar[str] = "server settings"
 
-    host: str = Field("127.0.0.1", description="where to listen; beyond loopback only with tokens of your own")
-    port: int = Field(8700, ge=0, le=65535, description="the port; 0 takes one that is free")
+    host: str = Field("127.0.0.1", description="The address to listen on. Any address other than loopback requires tokens.")
+    port: int = Field(8700, ge=0, le=65535, description="The port to listen on. 0 selects a free port.")
     pipelines: dict[str, PipelineSettings] = Field(
-        {}, description="what may be submitted: a name for each 'package.module:attribute', or a list of these; nothing else is imported"
+        {}, description="The pipelines that clients may submit: a list of 'package.module:attribute' paths, or a table of them by name."
     )
-    tokens_file: Path | None = Field(None, description="a file with a line 'NAME SCOPES SHA256' for every token")
-    tokens: SecretStr | None = Field(None, description="such lines, separated by ';', instead of a file")
+    tokens_file: Path | None = Field(None, description="A file with one line 'NAME SCOPES SHA256' for each token.")
+    tokens: SecretStr | None = Field(None, description="The lines of a tokens file, separated by ';'. Replaces tokens_file.")
     allowed_hosts: tuple[str, ...] = Field(
-        (), description="names under which the API is reached besides its own (Host headers); () = any, with tokens of your own"
+        (), description="Additional Host headers to accept. If this is empty and tokens are configured, any host is accepted."
     )
-    proxy_token: str = Field("", description="the name of the token with which a proxy that signs people in asks for them")
-    proxy_header: str = Field("X-Forwarded-User", description="where that proxy says who asks")
-    approvers: int | str = Field(1, description="how many people must approve, or 'module:function', which says so for each approval")
-    calibrations: tuple[Path, ...] = Field((), description="calibration files; the verifiers that they are of are shown with their recall")
-    cases: Path | None = Field(None, description="a file of `agentraft verifier logs`; people label its doubtful outputs in the monitor")
-    max_connections: int = Field(2_000, ge=1, description="of all clients, at a time; never more than half of the files that may be open")
-    client_timeout_s: float = Field(10.0, gt=0, description="for a request that does not arrive, or an answer that is not read")
-    max_body_bytes: int = Field(1024 * 1024, ge=1, description="of one request")
-    body_s: float = Field(30.0, gt=0, description="how long a request may take to arrive")
-    requests_per_s: float = Field(100.0, gt=0, description="of one client, in the long run")
-    requests_burst: int = Field(200, ge=1, description="of one client, at once")
-    max_streams: int = Field(1_000, ge=1, description="event streams that are open at a time")
-    heartbeat_s: float = Field(15.0, gt=0, description="a silent event stream says that it is still there")
-    max_runs: int = Field(20_000, ge=1, description="runs that are driven here at a time; further submissions are put off")
-    adopt_s: float = Field(15.0, gt=0, description="how often runs without an owner are found and resumed")
+    proxy_token: str = Field("", description="The name of the token with which an authenticating proxy acts for its users.")
+    proxy_header: str = Field("X-Forwarded-User", description="The header in which that proxy sends the user's name.")
+    approvers: int | str = Field(1, description="The number of reviewers who must approve, or a 'module:function' that returns it.")
+    calibrations: tuple[Path, ...] = Field((), description="Calibration files. The monitor shows the recall of their verifiers.")
+    cases: Path | None = Field(None, description="A file from `agentraft verifier logs` whose outputs reviewers label in the monitor.")
+    max_connections: int = Field(2_000, ge=1, description="The maximum number of open connections, capped at half the open-file limit.")
+    client_timeout_s: float = Field(10.0, gt=0, description="Seconds before a client that stops sending or reading is disconnected.")
+    max_body_bytes: int = Field(1024 * 1024, ge=1, description="The maximum size of a request body.")
+    requests_per_s: float = Field(100.0, gt=0, description="The sustained request rate of one client. Bursts may be twice as large.")
+    max_streams: int = Field(1_000, ge=1, description="The maximum number of open event streams.")
+    max_runs: int = Field(20_000, ge=1, description="The maximum number of active runs in this server. Further submissions receive 503.")
+    adopt_s: float = Field(15.0, gt=0, description="The interval in seconds at which runs without an owner are found and resumed.")
 
     @field_validator("pipelines", mode="before")
     @classmethod

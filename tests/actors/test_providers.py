@@ -25,8 +25,14 @@ from tests.actors.local_cluster import LIMITS, QUICK, until
 
 pytestmark = pytest.mark.server
 
-PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_concurrency=4, grace_s=0.2, busy_retry_s=0.1)
+PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_concurrency=4)
 WAITS = replace(LIMITS, max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.2)
+    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._BUSY_RETRY_S", 0.1)
 
 
 @pytest.fixture
@@ -183,7 +189,10 @@ async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(start: 
     assert len(model.asked) == 1  # who knows nothing asks the breakers before the provider
 
 
-async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(start: Start, model: ModelServer) -> None:
+async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(
+    start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.breaker.scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s)
     gate = asyncio.Event()
 
     async def script(asked: Asked) -> Reply:
@@ -194,10 +203,9 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
         return Reply(verdict=PASS)
 
     model.script = script
-    provider_limits = replace(PROVIDER_LIMITS, probe_ttl_s=1.0)
     cluster = await start(verifiers=1, limits=replace(WAITS, verifier_hold_s=0.0))
     client = await cluster.client()
-    compiled = client.host([draft()], judged_by(model, "limited", provider_limits))
+    compiled = client.host([draft()], judged_by(model, "limited", PROVIDER_LIMITS))
     run = await client.submit(compiled, "run")
     await until(lambda: len(model.asked) == 2, "the probe is under way")
     cluster.kill(cluster.verifiers[0])

@@ -47,7 +47,7 @@ async def _serve(runs: int, records_per_s: float) -> None:
     store = InMemoryCheckpointStore(limits=_LIMITS)
     client = Client(store, limits=_LIMITS)
     await _admit(store, runs)
-    settings = made(ServeSettings, requests_per_s=100_000, requests_burst=100_000)
+    settings = made(ServeSettings, requests_per_s=100_000)
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:

@@ -96,12 +96,12 @@ async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_o
 
 async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server: ModelServer) -> None:
     server.script = gate = Gate("openai")
-    made = verifier(server, "openai", limits=ProviderLimits(max_concurrency=1, max_waiting=1, busy_retry_s=7.0))
+    made = verifier(server, "openai", limits=ProviderLimits(max_concurrency=1, max_waiting=1))
     asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
     await until(lambda: gate.in_flight == 1)
     refused = (await made.verify(request())).failure
     assert refused is not None
-    assert (refused.kind, refused.retry_after_s) == (FaultKind.BUSY, 7.0)
+    assert (refused.kind, refused.retry_after_s) == (FaultKind.BUSY, 5.0)
     late = (await made.verify(request(deadline_s=0.05))).failure
     assert late is not None
     assert late.kind is FaultKind.BUSY

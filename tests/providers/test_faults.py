@@ -195,11 +195,12 @@ LIMITED = {
 @pytest.mark.parametrize("provider", PROVIDERS)
 @pytest.mark.parametrize("seconds", [1, 60, 3600])
 async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_everybody(
-    server: ModelServer, provider: str, seconds: int
+    server: ModelServer, provider: str, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.5)
     guard_process(ProcessGuard(lambda: 1000.0))  # no time passes
     server.script = lambda asked: Reply(status=429, message="slow down", headers={"Retry-After": str(seconds)})
-    made = verifier(server, provider, limits=ProviderLimits(grace_s=0.5))
+    made = verifier(server, provider)
     verdicts = await asyncio.gather(*(made.verify(request()) for _ in range(3)))
     assert len(server.asked) <= 3
     first = [one.failure for one in verdicts if one.failure is not None and one.failure.kind is K.RATE_LIMITED]

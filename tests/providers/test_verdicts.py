@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from agentraft_ray import ErrorType
-from agentraft_ray.providers import ProviderConfig, bedrock, complete
+from agentraft_ray.providers import MAX_ADAPTATIONS, bedrock, complete
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
@@ -226,7 +226,7 @@ async def test_a_server_that_knows_nothing_ends_after_a_bounded_number_of_tries(
     server.script = lambda asked: Reply(status=400, message=f"I do not know {' '.join(said)}")
     verdict = await LLMVerifier.openai(base_url=server.base_url("openai"), model="small").verify(request())
     assert verdict.kind is VerdictKind.FAULT
-    assert len(server.asked) <= ProviderConfig("openai", "m").limits.max_adaptations + 1
+    assert len(server.asked) <= MAX_ADAPTATIONS + 1
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)

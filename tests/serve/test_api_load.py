@@ -57,7 +57,6 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         "PYTHONPATH": LEAN_PATH,
         "AGENTRAFT_HOME": str(folder / "store"),
         "AGENTRAFT_SERVE_REQUESTS_PER_S": "100000",
-        "AGENTRAFT_SERVE_REQUESTS_BURST": "100000",
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         TALLY: str(folder / "tally"),
     }

@@ -375,8 +375,9 @@ async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() ->
         assert (problem["event"], problem["data"]["type"]) == ("problem", "urn:agentraft:log-rewound")
 
 
-async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server() -> None:
-    async with served(heartbeat_s=0.05) as server:
+async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.serve.routes._HEARTBEAT_S", 0.05)
+    async with served() as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
         lines: list[str] = []
@@ -396,8 +397,9 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server() 
     assert lines[0] == "retry: 1000"
 
 
-async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room() -> None:
-    async with served(max_streams=1, heartbeat_s=0.05) as server:
+async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.serve.routes._HEARTBEAT_S", 0.05)
+    async with served(max_streams=1) as server:
         await server.submit("memo", run_id="r")
         async with server.client.stream("GET", "/v1/runs/r/events") as answer:
             lines = answer.aiter_lines()  # kept: with it goes the connection
@@ -683,8 +685,9 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
 # --- limits ------------------------------------------------------------------------------------------------------------------
 
 
-async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused() -> None:
-    async with served(max_body_bytes=1_000, body_s=1.0) as server:
+async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.serve.guard._BODY_TIMEOUT_S", 1.0)
+    async with served(max_body_bytes=1_000) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
         assert "1,000 bytes" in refused(await server.client.post("/v1/runs", json=big), 413, "too-large")
 
@@ -704,7 +707,8 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused() ->
             assert b" 408 " in await raw(chunked, b"1\r\n{\r\n")
             assert b" 408 " in await raw(b"Content-Length: 100\r\n\r\n{")
             assert b" 413 " in await raw(b"Content-Length: 100000\r\n\r\n{")
-    async with served(requests_per_s=0.001, requests_burst=3) as server:
+    monkeypatch.setattr("agentraft_ray.serve.guard._BURST_S", 3_000.0)
+    async with served(requests_per_s=0.001) as server:
         answers = [await server.client.get("/v1/me") for _ in range(5)]
         assert [one.status_code for one in answers] == [200, 200, 200, 429, 429]
         refused(answers[3], 429, "too-many")

@@ -58,7 +58,7 @@ async def test_schemathesis_finds_no_server_error_and_nothing_that_the_document_
     program = Path(sys.executable).with_name("schemathesis")
     if importlib.util.find_spec("schemathesis") is None or not program.exists():
         pytest.skip("schemathesis is not installed")
-    async with served(tokens=TOKENS, token=BOSS, requests_per_s=10_000, requests_burst=10_000, max_streams=10_000) as server:
+    async with served(tokens=TOKENS, token=BOSS, requests_per_s=10_000, max_streams=10_000) as server:
         await server.submit("quick", run_id="memo-17")  # the example of the document
         await server.status("memo-17", "succeeded")
         process = await asyncio.create_subprocess_exec(

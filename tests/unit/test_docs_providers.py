@@ -9,6 +9,7 @@ import pytest
 
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers import PROVIDERS
+from agentraft_ray.providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
 from agentraft_ray.verifier.prices import ModelUsage, usd_of
@@ -62,8 +63,8 @@ def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> No
     limits = ProviderLimits()
     assert f"{limits.max_concurrency} at a time (`ProviderLimits.max_concurrency`)" in text
     assert f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)" in text
-    assert f"a rate limit is {limits.rate_limit_pause_s:g} s" in text
-    assert f"quota {limits.quota_pause_s / 60:g} minutes" in text
+    assert f"a rate limit is {RATE_LIMIT_PAUSE_S:g} s" in text
+    assert f"quota {QUOTA_PAUSE_S / 60:g} minutes" in text
 
 
 def test_no_model_is_named_in_the_code_but_in_the_one_table() -> None:

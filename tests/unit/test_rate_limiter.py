@@ -7,15 +7,21 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from agentraft_ray.breaker.scoped import provider_policy
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers.base import Completion, fault_of_status
 from agentraft_ray.providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
-from agentraft_ray.providers.rate_limiter import Outcome, RateLimiter
+from agentraft_ray.providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Outcome, RateLimiter
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 Answer = Completion | VerifierFault
 DONE = Completion("fine")
-LIMITS = ProviderLimits(max_concurrency=2, max_waiting=3, grace_s=0.05, call_timeout_s=5.0)
+LIMITS = ProviderLimits(max_concurrency=2, max_waiting=3, call_timeout_s=5.0)
+
+
+@pytest.fixture(autouse=True)
+def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.05)
 
 
 class Guard:
@@ -72,9 +78,9 @@ async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_on
     assert (answer, guard.shuts) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
     await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
     quota = await limiter.ask(guard, sending(fault(FaultKind.QUOTA)), 5.0)
-    assert guard.shuts == [7.0, LIMITS.quota_pause_s]
+    assert guard.shuts == [7.0, QUOTA_PAUSE_S]
     assert isinstance(quota, VerifierFault)
-    assert quota.retry_after_s == LIMITS.quota_pause_s
+    assert quota.retry_after_s == QUOTA_PAUSE_S
 
 
 @pytest.mark.parametrize("named", ["0", "Wed, 21 Oct 2015 07:28:00 GMT"])
@@ -82,15 +88,19 @@ async def test_a_time_that_has_come_already_is_none(named: str) -> None:
     guard, limiter = Guard(), RateLimiter("p:m", LIMITS)
     for _ in range(2):
         await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0)
-    assert guard.shuts == [LIMITS.rate_limit_pause_s, 2 * LIMITS.rate_limit_pause_s]
+    assert guard.shuts == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
     overloaded = await limiter.ask(guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0)
     assert isinstance(overloaded, VerifierFault)
     assert overloaded.retry_after_s is None
 
 
-@pytest.mark.parametrize("longest_s", [10.0, 1e6])
-async def test_no_time_that_is_named_is_longer_than_the_limits_allow(longest_s: float) -> None:
-    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits(max_retry_after_s=longest_s))
+def test_probe_outlives_a_long_call_timeout() -> None:
+    assert provider_policy(ProviderLimits(call_timeout_s=300.0)).probe_ttl_s > 300.0
+
+
+async def test_retry_after_is_capped_at_one_day() -> None:
+    longest_s = 24 * 3600.0
+    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits())
     answer = await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
