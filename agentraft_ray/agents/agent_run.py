@@ -34,7 +34,7 @@ from agentraft_ray.protocol.records import CallRecorded
 from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
 from agentraft_ray.runtime.journal.effects import EffectSpec, GuardedAction
 from agentraft_ray.runtime.journal.failures import explicit_causes
-from agentraft_ray.runtime.journal.questions import as_json, checked_question
+from agentraft_ray.runtime.journal.questions import approval_text, as_json, checked_question
 from agentraft_ray.runtime.journal.recording import TraceSpec
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
@@ -197,7 +197,7 @@ class AgentRun:
     def request_approval(self, parent: Scope, key: bytes, tool: str, arguments: Any) -> Any:
         """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
         journal = self.journal
-        text = f"May the agent call {tool} with {as_json(arguments)}?"
+        text = approval_text(tool, arguments)
         question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes)
         is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
         call = tool_trace(label(tool), arguments, None, is_effect=True)

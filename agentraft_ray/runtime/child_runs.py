@@ -128,7 +128,7 @@ class ChildRuns:
         """Return the coordinator of a pipeline. Creating one closes the coordinators that have been idle for longest."""
         wrapped = self._coordinators.pop(id(pipeline), None)
         if wrapped is None:
-            wrapped = _Wrapped(pipeline, asyncio.wrap_future(runtime_threads.submit(self._wrap, pipeline)))
+            wrapped = _Wrapped(pipeline, asyncio.get_running_loop().run_in_executor(runtime_threads, self._wrap, pipeline))
             for key in [key for key, other in self._coordinators.items() if not other.users][:-_MAX_IDLE_COORDINATORS]:
                 self._clean_up(self._coordinators.pop(key).close())
         self._coordinators[id(pipeline)] = wrapped

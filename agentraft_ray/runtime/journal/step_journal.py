@@ -26,7 +26,7 @@ from agentraft_ray.runtime.journal.effects import ChildCall, EffectCall, EffectH
 from agentraft_ray.runtime.journal.execution import Execution
 from agentraft_ray.runtime.journal.gate import Gate
 from agentraft_ray.runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
-from agentraft_ray.runtime.journal.questions import AnswerForm, checked_question
+from agentraft_ray.runtime.journal.questions import AnswerForm, approval_text, checked_question
 from agentraft_ray.runtime.journal.recording import TraceSpec, bound_arguments
 from agentraft_ray.runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.runtime.outputs import OutputType, output_types
@@ -185,7 +185,13 @@ class StepJournal:
         """
         self._check_unrestricted("ask a question")
         scope = parent.child(b"question", question.text.encode(), key, *map(str.encode, question.options))
-        trace = TraceSpec("question", "ask", lambda: {"question": question.text}) if known is None else None
+
+        def arguments() -> dict[str, str]:
+            if approves is None:
+                return {"question": question.text}
+            return {"question": approval_text(approves.name, self.execution.arguments.masked(approves.name, approves.arguments()))}
+
+        trace = TraceSpec("question", "ask", arguments) if known is None else None
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         kind = _QuestionCall if approves is None else functools.partial(_ApprovalCall, approves, self._gate)

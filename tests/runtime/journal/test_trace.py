@@ -309,6 +309,21 @@ async def test_redaction_masks_arguments_without_changing_identity() -> None:
     assert not any(b"4111-1111" in stored for stored in await store.read(TASK.id, 0, 100))
 
 
+async def test_redaction_masks_the_tool_arguments_of_an_agent() -> None:
+    arguments = {"card": "4111", "amount": 5}
+
+    async def step(ctx: StepContext) -> str:
+        turn = AgentRun(ctx, "agent").next_turn()
+        await turn.model("model", lambda: echo(arguments), ModelView([], [], lambda response: ("", [("charge", response)])))
+        await turn.approve(0, "charge", arguments)
+        return await turn.tool(0, "charge", arguments, lambda: echo("ok"))
+
+    verifier = Recording()
+    await run_with_answers(coordinator_for(step, verifier=verifier, redact=mask_cards), "yes")
+    calls = [json.dumps([call.name, call.arguments, call.result]) for call in verifier.requests[0].calls]
+    assert [("***" in call, "4111" in call) for call in calls] == [(True, False)] * 3
+
+
 async def test_run_with_redaction_cannot_resume_without_it() -> None:
     async def step(ctx: StepContext) -> str:
         return await ctx.ask("Done?")
