@@ -38,7 +38,11 @@ class _Job(NamedTuple):
             return None, error
 
 
-_Inbox = SimpleQueue[_Job | None]  # None only wakes the thread
+class _Inbox(SimpleQueue[_Job | None]):
+    """The next job of one thread. None only wakes the thread."""
+
+    thread: threading.Thread
+    is_retired = False
 
 
 class ThreadPool(concurrent.futures.ThreadPoolExecutor):
@@ -112,11 +116,22 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             self._idle_timeout_s = 0.0
             self._wake_oldest()
 
+    def trim(self) -> None:
+        """End the threads that are idle now, and wait for them. The pool remains usable."""
+        with self._lock:
+            retired, self._idle = self._idle, OrderedDict()
+            self._size -= len(retired)
+        for inbox in retired:
+            inbox.is_retired = True
+            inbox.put(None)
+            inbox.thread.join()
+
     def _start_thread(self, job: _Job) -> None:
-        inbox: _Inbox = SimpleQueue()
+        inbox = _Inbox()
         inbox.put(job)
+        inbox.thread = threading.Thread(target=self._serve, args=(inbox,), name=self._name, daemon=True)
         try:
-            threading.Thread(target=self._serve, args=(inbox,), name=self._name, daemon=True).start()
+            inbox.thread.start()
         except RuntimeError:
             if not self._run_without_new_thread(job):
                 raise
@@ -160,7 +175,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         Only the oldest idle thread waits with a timeout, and wakes its successor when it exits. If thousands of threads woke up together,
         their contention for the GIL would stall the event loop.
         """
-        while True:
+        while not inbox.is_retired:
             with self._lock:
                 is_oldest = next(iter(self._idle), None) is inbox
                 timeout_s = self._idle[inbox] + self._idle_timeout_s - time.monotonic() if is_oldest else None
@@ -172,6 +187,7 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             with contextlib.suppress(Empty):
                 if (job := inbox.get(timeout=timeout_s)) is not None:
                     return job
+        return None
 
     def _wake_oldest(self) -> None:
         if self._idle:

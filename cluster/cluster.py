@@ -15,6 +15,7 @@ from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.api import wrap
+from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client.client import Client
 from agentraft_ray.client.coordinator import BlockingRunHandle, Coordinator
 from agentraft_ray.cluster import ray_session
@@ -161,6 +162,7 @@ class Cluster(ClusterClient):
                     ray_session.stop()
                 if self._deployed is not None:
                     self._deployed.stop_server()
+                runtime_threads.trim()
                 _launched.discard(self)
 
     async def _close(self) -> None:

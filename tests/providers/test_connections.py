@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from agentraft_ray.blocking import runtime_threads, user_threads
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.providers.connections import connections_here, guard_process
@@ -48,6 +49,8 @@ class Gate:
 def no_new_threads() -> Iterator[None]:
     before = set(threading.enumerate())
     yield
+    for pool in (runtime_threads, user_threads):  # shared by the process; their idle threads would end a few seconds later
+        pool.trim()
     for thread in set(threading.enumerate()) - before:
         thread.join(5)
         assert not thread.is_alive(), thread

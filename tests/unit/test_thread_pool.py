@@ -53,6 +53,16 @@ def test_consecutive_calls_reuse_one_daemon_thread() -> None:
     assert not thread.is_alive()
 
 
+def test_trim_ends_only_idle_threads(release: threading.Event) -> None:
+    pool = ThreadPool("trimmed", idle_timeout_s=600)
+    busy = pool.submit(release.wait)
+    idle = pool.submit(threading.current_thread).result()
+    pool.trim()
+    assert (idle.is_alive(), busy.done(), pool.size) == (False, False, 1)
+    assert pool.submit(str, 1).result() == "1"
+    pool.shutdown()
+
+
 def test_full_pool_queues_calls_and_warns_once(release: threading.Event, caplog: pytest.LogCaptureFixture) -> None:
     pool, calls = ThreadPool("bounded", 1, "Raise the limit.", idle_timeout_s=0.01), list[int]()
     pool.submit(release.wait)
