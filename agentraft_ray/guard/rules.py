@@ -290,7 +290,12 @@ class Guard:
                     _check_parameters(rule, ToolInfo(name, frozenset(parameters)))
 
     async def check(
-        self, trace: GuardTrace, *, use_threads: bool = False, verifier_timeout_s: float = _DEFAULT_LIMITS.verifier_timeout_s
+        self,
+        trace: GuardTrace,
+        *,
+        use_threads: bool = False,
+        verifier_timeout_s: float = _DEFAULT_LIMITS.verifier_timeout_s,
+        only: str | None = None,
     ) -> list[RuleVerdict]:
         """Return the verdict of each rule on `trace.call`. This needs no run and records nothing, so tests and replays of logs can use it.
 
@@ -300,6 +305,7 @@ class Guard:
             trace: The proposed call, the earlier calls and the way to read.
             use_threads: Whether to run sync rules in a thread, so that they cannot block the event loop.
             verifier_timeout_s: The time limit for each verifier, in seconds.
+            only: The name of the one rule to check. By default all rules of the tool are checked.
 
         Returns:
             One verdict per rule. The list is empty for a tool without rules.
@@ -308,8 +314,9 @@ class Guard:
         info = self._tools.get(name)
         if info is not None and not info.defaults.keys() <= trace.call.arguments.keys():
             trace = replace(trace, call=replace(trace.call, arguments={**info.defaults, **trace.call.arguments}))
-        verdicts = [await rule.check(trace, verifier_timeout_s) for rule in self._verifiers.get(name, ())]
-        return verdicts + [await rule.check(trace, use_threads=use_threads) for rule in self._preconditions.get(name, ())]
+        verdicts = [await rule.check(trace, verifier_timeout_s) for rule in self._verifiers.get(name, ()) if only in (None, rule.name)]
+        preconditions = (rule for rule in self._preconditions.get(name, ()) if only in (None, rule.name))
+        return verdicts + [await rule.check(trace, use_threads=use_threads) for rule in preconditions]
 
     def _declare(self, tool: object) -> ToolInfo:
         info = describe_tool(tool)

@@ -11,6 +11,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.training.cases import label_case, replay, review, show_cases, write_logged_cases
 from agentraft_ray.training.finetune import BASE, Settings, finetune
 from agentraft_ray.training.fitting import LABELS_MIN, fit
+from agentraft_ray.training.guard_replay import replay_chats
 from agentraft_ray.verifier.calibration import LabelledCase, read_cases
 from agentraft_ray.verifier.prompt import LABELS
 
@@ -23,6 +24,7 @@ Examples:
   agentraft verifier logs --out cases.jsonl
   agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
   agentraft verifier fit cases.jsonl --out judge.json
+  agentraft verifier replay --chats chats.jsonl --guard app:guard
 """
 _SETTINGS = "Encrypted logs are read with the key of the settings (AGENTRAFT_ENCRYPTION_KEY); `agentraft config` shows them."
 _VERDICTS = {"log:committed", "log:rejected", "log:rolled-back"}
@@ -58,11 +60,12 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--out", type=Path, required=True, help="the file of cases (JSONL) to write")
     verb.set_defaults(run_command=write_logged_cases)
 
-    verb = verbs.add_parser(
-        "replay", help="have another verifier judge old runs, and count where it disagrees", parents=[stored], epilog=_SETTINGS
-    )
-    verb.add_argument("--verifier", metavar="MODULE:NAME", required=True, help="the verifier (or a function that makes it)")
-    verb.set_defaults(run_command=replay)
+    verb = verbs.add_parser("replay", help="try another verifier on old runs, or a guard on chat logs", parents=[stored], epilog=_SETTINGS)
+    verb.add_argument("--verifier", metavar="MODULE:NAME", help="the verifier, or a function that returns it")
+    verb.add_argument("--guard", metavar="MODULE:NAME", help="the guard, or a function that returns it; requires --chats")
+    verb.add_argument("--chats", type=Path, metavar="FILE", help="conversations in OpenAI's format, one per line (JSONL, or .gz)")
+    verb.add_argument("--json", action="store_true", help="print the result for --guard as JSON")
+    verb.set_defaults(run_command=_replay)
 
     verb = verbs.add_parser("review", help="review outputs with doubtful verdicts, and label them")
     verb.add_argument("cases", type=Path, help="a file of cases (JSONL), as `logs` writes it")
@@ -105,6 +108,14 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--trust-verifiers", action="store_true", help="count outputs that only a verifier has judged, too")
     verb.set_defaults(run_command=_train)
     return top
+
+
+def _replay(options: argparse.Namespace) -> int | None:
+    if options.guard and options.chats and not options.verifier:
+        return replay_chats(options)
+    if options.verifier and not (options.guard or options.chats or options.json):
+        return replay(options)
+    raise InvalidConfig("replay requires either --verifier MODULE:NAME, or both --chats FILE and --guard MODULE:NAME.")
 
 
 def _train(asked: argparse.Namespace) -> None:

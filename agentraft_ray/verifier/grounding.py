@@ -16,6 +16,7 @@ from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.verifier.arithmetic import Amount, amounts_of, computed
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
 from agentraft_ray.verifier.content import composed, leaves, pieces, structured
 from agentraft_ray.verifier.mentions import (
@@ -65,6 +66,7 @@ class _Finding(NamedTuple):
     what: str
     text: str = ""
     start: int = 0
+    amounts: tuple[Amount, ...] = ()
 
     @property
     def at(self) -> str:
@@ -81,6 +83,20 @@ class _Finding(NamedTuple):
         return f"{self.value} ({', '.join(filter(None, notes))})" if any(notes) else self.value
 
 
+class _Numbers:
+    """Numbers the values of an output in order, and collects the supported ones as operands."""
+
+    def __init__(self) -> None:
+        self.supported: list[Amount] = []
+        self._count = 0
+
+    def add(self, claim: Mention, *, is_supported: bool) -> tuple[Amount, ...]:
+        self._count += 1
+        amounts = tuple(amounts_of(claim, self._count))
+        self.supported += amounts if is_supported else ()
+        return amounts
+
+
 class GroundingVerifier(Verifier):
     """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources; doubts one with such a name.
 
@@ -91,6 +107,9 @@ class GroundingVerifier(Verifier):
     any of two dozen languages: ``1,000`` is ``1000.0``, ``$2M`` ``2 million``, ``15.03.26`` a day in March, 14 days are two weeks.
     A rounded value must say that it is ("about", "$4.8 billion"). Numbers that only count the parts of the output are no claims.
     Quotations are compared word for word.
+
+    With `arithmetic`, a number also passes if it is a sum, difference, product, ratio or percentage of grounded numbers, and that is
+    unlikely to be a coincidence. This checks that the number can be computed, not that the calculation is the right one.
 
     A name that is in no source gives an abstention whose hint has the name, so that the next judge decides, or else a person: names are
     told from other words by capitals, dictionary and place, which is not certain.
@@ -115,6 +134,7 @@ class GroundingVerifier(Verifier):
         numbers: bool = True,
         names: bool = True,
         quotations: bool = True,
+        arithmetic: bool = True,
         keys: bool = False,
         version: str = "",
     ) -> None:
@@ -122,7 +142,7 @@ class GroundingVerifier(Verifier):
         self._sources: Given = given_to if sources is None else _kept(sources)
         self._allow = _kept(allow)
         self._slots = dict(slots or {})
-        self._checks = {"number": numbers, "name": names, "quotation": quotations}
+        self._checks = {"number": numbers, "name": names, "quotation": quotations, "arithmetic": arithmetic}
         self._keys = keys
         self._version = version
         fixed = {"sources": self._sources, "allow": self._allow}
@@ -179,14 +199,20 @@ class GroundingVerifier(Verifier):
             return None
         sources = Sources(given)
         found: list[_Finding] = []
+        numbers = _Numbers()
         for place, leaf in leaves(output, keys=self._keys):
             if isinstance(leaf, str):
-                found.extend(self._not_in(sources, composed(leaf), place))
-            elif self._checks["number"] and not _is_known(leaf, sources):
-                found.append(_Finding("number", place, str(leaf)))
-        return found
+                found.extend(self._not_in(sources, composed(leaf), place, numbers))
+            elif self._checks["number"]:
+                is_known = _is_known(leaf, sources)
+                is_number = isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool)
+                amounts = numbers.add(Mention("", 0, frozenset((exact(leaf),))), is_supported=is_known) if is_number else ()
+                found += [] if is_known else [_Finding("number", place, str(leaf), amounts=amounts)]
+        unsupported = [amount for one in found for amount in one.amounts] if self._checks["arithmetic"] else []
+        derived = computed(unsupported, numbers.supported, sources)
+        return [one for one in found if not (one.amounts and one.amounts[0].position in derived)]
 
-    def _not_in(self, sources: Sources, text: str, place: str) -> Iterator[_Finding]:
+    def _not_in(self, sources: Sources, text: str, place: str, numbers: _Numbers) -> Iterator[_Finding]:
         if self._checks["quotation"]:
             for phrase, start in quotations(text):
                 if _is_phrase(phrase) and not sources.has_quotation(phrase):
@@ -195,9 +221,11 @@ class GroundingVerifier(Verifier):
             yield _Finding("currency", place, text)
         elif self._checks["number"]:
             sizes = sizes_apart(text)
-            for claim in _claims(text, sources):
-                if not sources.states(claim, sizes):
-                    yield _Finding("number", place, claim.text, text, claim.start)
+            for claim, is_count in _claims(text, sources):
+                is_supported = is_count or sources.states(claim, sizes)
+                amounts = numbers.add(claim, is_supported=is_supported)
+                if not is_supported:
+                    yield _Finding("number", place, claim.text, text, claim.start, amounts)
         if self._checks["name"]:
             yield from (_Finding("name", place, one, text, start) for one, start in identifiers(text) if not sources.knows_like(one))
             found = names(text, sources.has_name) if not sources.has_other_scripts else ()
@@ -231,11 +259,16 @@ _OWN_PART = re.compile(
     r"|(?<![^\W_])(?P<word>[^\W\d_]{1,30}) #?(?P<part>\d{1,3})(?![^\W_]|[.,]\d)",
     re.MULTILINE,
 )
+_OUT_OF = re.compile(r"\d\.\d\d?\** ?(?:/|out of) ?\Z")
+_RATING_SCALES = frozenset(map(Decimal, (5, 10)))
 _ITEM = re.compile(r"^[ \t]*(?:[-*•]|\d{1,3}[.)])[ \t]", re.MULTILINE)
 
 
-def _claims(text: str, sources: Sources) -> Iterator[Mention]:
-    """The values in a text but for those that number its own parts (1., 2., "Step 3", [1]) or say how many of something there are."""
+def _claims(text: str, sources: Sources) -> Iterator[tuple[Mention, bool]]:
+    """Yield each value of a text, and whether it is a count that needs no source.
+
+    Numbers that label the text's own parts (1., "Step 3", [1]) or name the scale of a rating (4.5 out of 5) are left out.
+    """
     own, expected = set(), {"": 1}
     for start, found in ((start, found) for start, piece in pieces(text) for found in _OWN_PART.finditer(piece)):
         word, position = (found["word"] or "").lower(), int(found["mark"] or found["part"] or 0)
@@ -250,9 +283,10 @@ def _claims(text: str, sources: Sources) -> Iterator[Mention]:
         number = next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
         if claim.start in own and number is not None and not claim.in_words:
             continue
-        if number is not None and (number in (0, 1, items) or sources.has_length(number) or (claim.in_words and number <= _WORD_VALUE_MIN)):
+        if claim.values & _RATING_SCALES and not claim.in_words and _OUT_OF.search(text, max(0, claim.start - 16), claim.start):
             continue
-        yield claim
+        is_small = number is not None and claim.in_words and number <= _WORD_VALUE_MIN
+        yield claim, is_small or number in (0, 1, items) or (number is not None and sources.has_length(number))
 
 
 def _kept(given: Given) -> Given:

@@ -475,6 +475,7 @@ _LABEL = re.compile(
 )
 _TABLE_HEAD = re.compile(r"^(?=[^\n|]*\|)[^\n]*\n(?=[ \t]*\|?[ \t]*:?-{2,})", re.MULTILINE)
 _ELISION = re.compile(r"(?<![^\W_])(?:[cdjlmnstCDJLMNST]|[Qq]u|[Dd]ell|[Aa]ll)['\u2019](?=[^\W\d_]{3})")
+_CONTRACTION = re.compile(r"['\u2019](?:ve|ll|re|d|m)\Z")
 _SENTENCE_ENDS = frozenset(".!?\n|\u2022:")
 _PROSE_WORDS_MIN = 6
 _NAME_WORDS_MAX = 8
@@ -555,7 +556,7 @@ def _is_ordinary(word: str) -> bool:
 
 
 def _is_no_name(word: str) -> bool:
-    words, lower = vocabulary(), word.lower()
+    words, lower = vocabulary(), _CONTRACTION.sub("", word.lower())
     known = lower in _NEVER_NAMES or lower in _COMMON_WORDS or lower in words.months or lower in words.weekdays or lower in words.languages
     if known or folded(word) in words.units or folded(word) in words.sizes:
         return True

@@ -73,6 +73,7 @@ class Sources:
     def __init__(self, given: Iterable[Any]) -> None:
         self._leaves: list[Any] = []
         self._lengths: set[int] = set()
+        self.totals: set[Decimal] = set()  # the sum of each numeric column of a list
         for one in given:
             self._add(one)
         self._text = "\n".join(leaf if isinstance(leaf, str) else _text_of(leaf) for leaf in self._leaves)
@@ -81,15 +82,22 @@ class Sources:
 
     def _add(self, given: Any) -> None:
         lengths: dict[str, int] = {}
+        columns: dict[str, Decimal] = {}
         for place, leaf in leaves(given, keys=True):
             data = structured(leaf)
             if data is leaf:
                 self._leaves.append(leaf)
             else:
                 self._add(data)
+            if isinstance(data, str) and data.startswith("- "):  # a list in YAML or Markdown
+                self._lengths.add(data.count("\n- ") + 1)
+            if _is_number(leaf) and "[" in place:
+                column = re.sub(r"\[\d+\](?=[^\[]*\Z)", "[]", place)
+                columns[column] = columns.get(column, Decimal(0)) + exact(leaf)
             for item in re.finditer(r"\[(\d+)\]", place):
                 lengths[place[: item.start()]] = int(item[1]) + 1
         self._lengths.update(lengths.values())
+        self.totals.update(map(abs, columns.values()))
 
     # --- values ---------------------------------------------------------------------------------------------------------------
 
@@ -103,6 +111,11 @@ class Sources:
             or any(self._has_amount(value, size, claim) for value in claim.written for size in (claim.size, *sizes))
             or any(self._has_span(value, unit) for value in claim.values for unit in claim.units if unit.startswith("duration-"))
         )
+
+    def quantities(self, units: frozenset[str]) -> frozenset[Decimal]:
+        """Return the absolute values of the numbers that may be in one of `units`: those with such a unit, and those in data."""
+        amounts = self._amounts.items()
+        return frozenset(abs(value) for value, found in amounts if any(one in (ANY_UNIT, units) or one & units for one in found))
 
     def has_currency(self, code: str) -> bool:
         """Whether an amount here is in this currency, or no amount is in any."""

@@ -45,6 +45,8 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
             continue
         if call.is_source:
             outcome = call.result
+            if isinstance(outcome, str) and outcome.startswith(("{'", "['")):  # a Python repr, in which "\\n" hides the start of a word
+                outcome = outcome.replace("\\n", "\n")
         elif call.error and call.status in ("failed", "blocked", "refused"):
             outcome = _without_hints(without_verdicts(call.error))
         else:

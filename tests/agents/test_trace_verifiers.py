@@ -1,0 +1,48 @@
+"""Verifiers on the trace that a real adapter records, including the retry after a rejection."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+from pydantic_ai import Agent
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from agentraft_ray import Pipeline, RunResult, Step, Task, Verifier, wrap
+from agentraft_ray.agents import pydantic_ai
+from agentraft_ray.verifier import CompletionVerifier, GroundingVerifier
+
+
+async def pay(amount: float) -> str:
+    """Pay an amount."""
+    return f"Noted: {amount} EUR"
+
+
+async def run(model: Callable[..., ModelResponse], verifier: Verifier, **options: Any) -> RunResult:
+    step = Step("agent", pydantic_ai(Agent(FunctionModel(model), tools=[pay]), **options), verifier=verifier)
+    return await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
+
+
+async def test_neither_an_echo_nor_the_hint_grounds_an_invented_value() -> None:
+    replies = count()
+
+    async def model(messages: list[Any], _: object) -> ModelResponse:
+        if len(messages) == 1:
+            return ModelResponse([ToolCallPart("pay", {"amount": 69.08})])
+        return ModelResponse([TextPart("The bill is 69.08 EUR" + "!" * next(replies))])
+
+    result = await run(model, GroundingVerifier())
+    assert result.status == "failed"
+    assert '"69.08 EUR"' in str(result.error)
+
+
+async def test_agent_can_recover_from_a_repeated_effect() -> None:
+    async def model(messages: list[Any], _: object) -> ModelResponse:
+        if len(messages) < 5:
+            return ModelResponse([ToolCallPart("pay", {"amount": 5})])
+        return ModelResponse([TextPart("Paid, only once." if "requested twice" in str(messages) else "Paid.")])
+
+    result = await run(model, CompletionVerifier(), effects=["pay"])
+    assert (result.output, result.steps[0].attempts, len(result.effects)) == ("Paid, only once.", 2, 1)
