@@ -22,6 +22,7 @@ PROGRAMS = {
     "idle": "How much CPU does an idle cluster use?",
     "peers": "How does it compare with LangGraph and DBOS?",
     "verifiers": "How well and how fast are outputs judged?",
+    "actions": "Which failed runs and wrong writes of real agents are caught?",
 }
 
 _EXTRAS = {
@@ -32,6 +33,7 @@ _EXTRAS = {
     "idle": ("bench", "cluster"),
     "peers": ("bench",),
     "verifiers": ("bench", "grounding"),
+    "actions": ("grounding",),
 }
 
 DEFAULT = "faults"

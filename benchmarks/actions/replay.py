@@ -1,0 +1,174 @@
+"""Replays one recorded run as a step of a real pipeline, with a scripted model and scripted tools."""
+
+from __future__ import annotations
+
+import random
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray.agents.agent_run import AgentRun, Turn
+from agentraft_ray.agents.transcript import Message, ModelView
+from agentraft_ray.errors import AgentRaftError, CallFailed
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.trace import TracedCall
+from agentraft_ray.training.chats import Chat
+from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier
+from agentraft_ray.verifier.trace_sources import messages_of
+
+__all__ = ["Outcome", "Write", "corrupted", "replay"]
+
+_NUMBER = re.compile(r"\d[\d,]*\d(?:\.\d+)?|\d\.\d+")
+
+
+class Write(msgspec.Struct):
+    """A guarded write that took effect in the recording. Times are wall-clock milliseconds.
+
+    `rules_ms` is the time of the guard's rules. `delay_ms` is the whole time from the request to the start of the tool, which also
+    includes building the trace and recording the verdict.
+    """
+
+    call: int
+    is_wrong: bool
+    is_retracted: bool
+    blocked_by: list[str]
+    rules_ms: float
+    delay_ms: float
+
+
+class Outcome(msgspec.Struct):
+    """The verdicts on one run. `verdicts` has the kind of each verdict, such as "reject", by the name of the check."""
+
+    id: str
+    set: str
+    group: str
+    success: bool
+    verdicts: dict[str, str] = {}
+    writes: list[Write] = []
+
+
+class RecordedError(Exception):
+    """The error that a tool reported in the recording."""
+
+
+class _ShadowGuard(Guard):
+    """Runs the rules of another guard in shadow mode, so that the conversation continues as recorded, and keeps the last check."""
+
+    def __init__(self, guard: Guard) -> None:
+        super().__init__(guard.effects, shadow=True)
+        self._guard = guard
+        self.verdicts: list[RuleVerdict] = []
+        self.seconds = 0.0
+
+    def rule_names(self, tool: object) -> tuple[str, ...]:
+        return self._guard.rule_names(tool)
+
+    async def check(self, trace: GuardTrace, **options: Any) -> list[RuleVerdict]:
+        started = time.perf_counter()
+        self.verdicts = await self._guard.check(trace, **options)
+        self.seconds = time.perf_counter() - started
+        return self.verdicts
+
+
+class _Replay:
+    def __init__(self, chat: Chat, guard: Guard | None) -> None:
+        record = self._record = chat.record
+        self.outcome = Outcome(str(record["id"]), record["set"], str(record["group"]), record["success"])
+        self._guard = None if guard is None else _ShadowGuard(guard)
+        self._is_chat = sum(role == "user" for call in chat.calls for role, _ in messages_of(call)) > 1
+        position = _report_position(chat.calls)
+        self._report = "" if position is None else chat.calls[position].result["content"]
+        last = max((at for at, call in enumerate(chat.calls) if call.kind != "model" or at == position), default=-1)
+        self._calls = chat.calls[: last + 1]  # later user messages could repeat the report's numbers
+
+    async def agent(self, ctx: StepContext) -> str:
+        effects = {call.name for call in self._calls if call.kind == "effect"}
+        run = AgentRun(ctx, "recorded", effects=effects, repeatable=effects, guard=self._guard)
+        number = 0
+        for call in self._calls:
+            if call.kind == "model":
+                turn = run.next_turn()
+                await _call_model(turn, call)
+                continue
+            if call.status in ("succeeded", "failed"):
+                await self._call_tool(turn, number, call)
+            number += 1
+        return self._report
+
+    async def _call_tool(self, turn: Turn, number: int, call: TracedCall) -> None:
+        requested, delays = time.perf_counter(), []
+
+        async def tool() -> Any:
+            delays.append(time.perf_counter() - requested)
+            if call.status == "failed":
+                raise RecordedError(call.error)
+            return call.result
+
+        try:
+            await turn.tool(number, call.name, dict(call.arguments), tool)
+        except (CallFailed, RecordedError):
+            if call.status != "failed":
+                raise
+            return
+        guard = self._guard
+        if guard is not None and call.name in guard.effects:
+            labels = (number in (self._record.get(key) or ()) for key in ("wrong_calls", "retracted_calls"))
+            rules = [verdict.rule for verdict in guard.verdicts if not verdict.passed]
+            self.outcome.writes.append(Write(number, next(labels), next(labels), rules, 1_000 * guard.seconds, 1_000 * delays[0]))
+
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        """Record the verdict of each check, and pass: a recording cannot react to a rejection."""
+        grounding, verdicts = GroundingVerifier(), {}
+        verdicts["rules"] = await RulesVerifier().verify(request)
+        verdicts["grounding"] = await grounding.verify(request)
+        if not self._is_chat:
+            verdicts["completion"] = await CompletionVerifier().verify(request)
+        if self.outcome.success and (changed := corrupted(request.output, self.outcome.id)) is not None:
+            verdicts["corrupted"] = await grounding.verify(replace(request, output=changed))
+        self.outcome.verdicts = {name: verdict.kind.value for name, verdict in verdicts.items() if verdict.kind is not None}
+        return VerificationResult.ok()
+
+
+async def replay(chat: Chat, guard: Guard | None) -> Outcome:
+    """Return the verdicts on a recorded run. Raises AgentRaftError if the replay itself fails."""
+    recording = _Replay(chat, guard)
+    pipeline = Pipeline([Step("agent", recording.agent, max_retries=0)], "actions")
+    goal = next((text for call in chat.calls for role, text in messages_of(call) if role == "user"), "")
+    async with wrap(pipeline, verifier=CallableVerifier(recording.verify), store="memory") as coordinator:
+        result = await coordinator.run(Task(goal))
+    if not result.success:
+        raise AgentRaftError(f"the replay of {recording.outcome.id} did not finish: {result.error}")
+    return recording.outcome
+
+
+def corrupted(report: str, seed: str) -> str | None:
+    """Return the report with one random digit changed in one of its numbers of two or more digits, or None if it has no such number."""
+    numbers = list(_NUMBER.finditer(report))
+    if not numbers:
+        return None
+    generator = random.Random(seed)
+    number = generator.choice(numbers)
+    at = generator.choice([at for at in range(*number.span()) if report[at].isdigit()])
+    digit = generator.choice([digit for digit in "0123456789" if digit != report[at] and (digit != "0" or at > number.start())])
+    return report[:at] + digit + report[at + 1 :]
+
+
+def _report_position(calls: Sequence[TracedCall]) -> int | None:
+    """Return the position of the agent's report: its last answer that follows a tool result, or else its last answer."""
+    answers = [at for at, call in enumerate(calls) if call.kind == "model" and call.result["content"] and not call.result["tool_calls"]]
+    reports = [at for at in answers if at and calls[at - 1].kind != "model"]
+    return next(reversed(reports or answers), None)
+
+
+async def _call_model(turn: Turn, call: TracedCall) -> None:
+    async def respond() -> Any:
+        return call.result
+
+    messages: list[Message] = [("system" if role == "system" else "user", text) for role, text in messages_of(call)]
+    requests = [(request["name"], request["arguments"]) for request in call.result["tool_calls"]]
+    await turn.model(call.name, respond, ModelView((), reversed(messages), lambda result: (result["content"], requests)))
