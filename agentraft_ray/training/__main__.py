@@ -110,11 +110,12 @@ def _parser() -> argparse.ArgumentParser:
     return top
 
 
-def _replay(options: argparse.Namespace) -> int | None:
+def _replay(options: argparse.Namespace) -> int:
     if options.guard and options.chats and not options.verifier:
         return replay_chats(options)
     if options.verifier and not (options.guard or options.chats or options.json):
-        return replay(options)
+        replay(options)
+        return 0
     raise InvalidConfig("replay requires either --verifier MODULE:NAME, or both --chats FILE and --guard MODULE:NAME.")
 
 

@@ -115,8 +115,9 @@ def trace_of_chat(messages: list[Any], effects: Collection[Any] = (), *, system:
 def _requests(message: Mapping[str, Any], number: int) -> list[tuple[Any, TracedCall]]:
     requests = message.get("tool_calls") or ([{"function": message["function_call"]}] if message.get("function_call") else [])
     found = []
-    for request in requests if isinstance(requests, list) else [None]:
-        function = request.get("function") if isinstance(request, dict) else None
+    for entry in requests if isinstance(requests, list) else [None]:
+        request = entry if isinstance(entry, dict) else {}
+        function = request.get("function")
         if not isinstance(function, dict) or not isinstance(function.get("name"), str):
             raise ValueError(f'the tool calls of message {number} must each have a "function" with a "name"')  # noqa: TRY004
         arguments = structured(function.get("arguments") or {})

@@ -32,7 +32,7 @@ from agentraft_ray.verifier.mentions import (
 )
 from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier.sources import Sources
-from agentraft_ray.verifier.trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in
+from agentraft_ray.verifier.trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
 from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
 
 __all__ = ["GroundingVerifier", "given_to"]
@@ -54,8 +54,9 @@ def given_to(request: VerifyInput) -> list[Any]:
 
     For the result of a single call, its arguments are sources too.
     """
+    arguments = [without_hints(leaf) if isinstance(leaf, str) else leaf for _, leaf in leaves(request.arguments)]
     labelled = (*request.history, *sources_in(request.calls))
-    return [request.task.goal, request.step.goal, request.task.inputs, *request.arguments.values(), *(value for _, value in labelled)]
+    return [request.task.goal, request.step.goal, request.task.inputs, arguments, *(value for _, value in labelled)]
 
 
 class _Finding(NamedTuple):

@@ -12,7 +12,7 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.tracebacks import without_verdicts
 from agentraft_ray.verifier.content import leaves, structured
 
-__all__ = ["UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in"]
+__all__ = ["UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in", "without_hints"]
 
 UNSUPPORTED = "Not in the sources:"
 UNKNOWN_NAMES = "Check these names:"
@@ -39,7 +39,7 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
     generated: list[Any] = []
     for call in calls:
         for role, text in messages_of(call):
-            yield role, _without(_without_hints(text), _texts_in(generated))
+            yield role, _without(without_hints(text), _texts_in(generated))
         if call.kind == "model" or call.is_generated:
             generated.append(call.result)
             continue
@@ -48,7 +48,7 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
             if isinstance(outcome, str) and outcome.startswith(("{'", "['")):  # a Python repr, in which "\\n" hides the start of a word
                 outcome = outcome.replace("\\n", "\n")
         elif call.error and call.status in ("failed", "blocked", "refused"):
-            outcome = _without_hints(without_verdicts(call.error))
+            outcome = without_hints(without_verdicts(call.error))
         else:
             continue
         if call.kind == "effect" and call.is_source:
@@ -66,7 +66,8 @@ def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
             yield message["role"], message["content"]
 
 
-def _without_hints(text: str) -> str:
+def without_hints(text: str) -> str:
+    """Return `text` without the hints about earlier attempts, which quote rejected values."""
     return _HINT.sub(_GAP, text)
 
 

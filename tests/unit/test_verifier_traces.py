@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -81,6 +82,7 @@ async def test_hint_in_a_prompt_does_not_ground_the_rejected_value() -> None:
     assert hint is not None
     assert "59.08" in hint
     assert not (await ground(model(user=f"Answer the ticket. {hint}"))).passed
+    assert not (await GroundingVerifier().verify(replace(request(), arguments={"prompt": f"Answer the ticket. {hint}"}))).passed
 
 
 def test_prompt_fences_the_calls() -> None:
