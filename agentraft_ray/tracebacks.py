@@ -37,7 +37,7 @@ _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
 # The errors and waiting reasons that quote a verdict, up to the point where the quote begins.
 _VERDICT = re.compile(
     r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
-    r"|the verifier abstained|the step insists on it): .*",
+    r"|the verifier abstained|the step insists on it|was blocked and did not run)[:.] .*",
     re.DOTALL,
 )
 

@@ -5,7 +5,8 @@ Pass it to an adapter, as in ``pydantic_ai(agent, guard=guard)``, or try it on r
     agentraft verifier replay --chats airline.jsonl --guard examples.airline_guard:guard
 
 The tools are given by name, as they would be for an MCP server. The rules read the records that the agent has looked up, so they need no
-connection of their own. If other systems can change a reservation during a conversation, use `trace.read` instead.
+connection of their own. If other systems can change a reservation during a conversation, use `trace.read` instead. The rules are
+async because they never block; a sync rule runs in a thread, which takes longer than any of these checks.
 """
 
 from __future__ import annotations
@@ -83,13 +84,13 @@ def extra_bags(trace: GuardTrace, user_id: str, cabin: str, passengers: int, tot
 
 
 @guard.before(CANCEL)
-def trip_has_not_started(trace: GuardTrace, reservation_id: str) -> bool:
+async def trip_has_not_started(trace: GuardTrace, reservation_id: str) -> bool:
     """A trip cannot be cancelled after any part of it was flown. Transfer the customer to a human agent."""
     return not is_flown(trace, reservation(trace, reservation_id))
 
 
 @guard.before(CANCEL)
-def cancellation_is_covered(trace: GuardTrace, reservation_id: str) -> bool:
+async def cancellation_is_covered(trace: GuardTrace, reservation_id: str) -> bool:
     """Cancel only within 24 hours of booking, in business class, after the airline cancelled, or with insurance for health or weather."""
     trip = reservation(trace, reservation_id)
     return (
@@ -101,21 +102,21 @@ def cancellation_is_covered(trace: GuardTrace, reservation_id: str) -> bool:
 
 
 @guard.before(FLIGHTS)
-def basic_economy_keeps_its_flights(trace: GuardTrace, reservation_id: str, cabin: str, flights: list[Record]) -> bool:
+async def basic_economy_keeps_its_flights(trace: GuardTrace, reservation_id: str, cabin: str, flights: list[Record]) -> bool:
     """The flights of a basic economy reservation cannot be changed, unless its cabin is upgraded."""
     trip = reservation(trace, reservation_id)
     return not trip["cabin"] == cabin == "basic_economy" or segments(flights) == segments(trip["flights"])
 
 
 @guard.before(FLIGHTS)
-def cabin_is_fixed_after_departure(trace: GuardTrace, reservation_id: str, cabin: str) -> bool:
+async def cabin_is_fixed_after_departure(trace: GuardTrace, reservation_id: str, cabin: str) -> bool:
     """The cabin cannot be changed after any flight of the reservation was flown."""
     trip = reservation(trace, reservation_id)
     return cabin == trip["cabin"] or not is_flown(trace, trip)
 
 
 @guard.before(FLIGHTS)
-def route_is_unchanged(trace: GuardTrace, reservation_id: str, flights: list[Record]) -> bool:
+async def route_is_unchanged(trace: GuardTrace, reservation_id: str, flights: list[Record]) -> bool:
     """A change must keep the origin, destination and trip type, and must list all flights of the trip, including unchanged ones."""
     trip = reservation(trace, reservation_id)
     known = {flight["flight_number"]: flight for flight in (*records(trace, "flight_number"), *trip["flights"])}
@@ -127,7 +128,7 @@ def route_is_unchanged(trace: GuardTrace, reservation_id: str, flights: list[Rec
 
 
 @guard.before(BAGS)
-def bags_are_added_and_charged(trace: GuardTrace, reservation_id: str, total_baggages: int, nonfree_baggages: int) -> bool:
+async def bags_are_added_and_charged(trace: GuardTrace, reservation_id: str, total_baggages: int, nonfree_baggages: int) -> bool:
     """Bags can be added but not removed. Charge only the bags above the free allowance for the cabin and membership."""
     trip = reservation(trace, reservation_id)
     extra = extra_bags(trace, trip["user_id"], trip["cabin"], len(trip["passengers"]), total_baggages)
@@ -135,26 +136,26 @@ def bags_are_added_and_charged(trace: GuardTrace, reservation_id: str, total_bag
 
 
 @guard.before(PASSENGERS)
-def passenger_count_is_unchanged(trace: GuardTrace, reservation_id: str, passengers: list[Record]) -> bool:
+async def passenger_count_is_unchanged(trace: GuardTrace, reservation_id: str, passengers: list[Record]) -> bool:
     """The number of passengers cannot be changed."""
     return len(passengers) == len(reservation(trace, reservation_id)["passengers"])
 
 
 @guard.before(BOOK)
-def booking_is_within_limits(passengers: list[Record], payment_methods: list[Record]) -> bool:
+async def booking_is_within_limits(passengers: list[Record], payment_methods: list[Record]) -> bool:
     """A reservation has at most five passengers, and is paid with at most one certificate, one credit card and three gift cards."""
     used = Counter(method["payment_id"].rpartition("_")[0] for method in payment_methods)
     return len(passengers) <= 5 and used <= Counter(certificate=1, credit_card=1, gift_card=3)
 
 
 @guard.before(BOOK)
-def booked_bags_are_charged(trace: GuardTrace, user_id: str, cabin: str, passengers: list[Record], **booking: Any) -> bool:
+async def booked_bags_are_charged(trace: GuardTrace, user_id: str, cabin: str, passengers: list[Record], **booking: Any) -> bool:
     """Charge only the bags above the free allowance for the cabin and membership."""
     return extra_bags(trace, user_id, cabin, len(passengers), booking["total_baggages"]) in (None, booking["nonfree_baggages"])
 
 
 @guard.before(CERTIFICATE)
-def compensation_is_due(trace: GuardTrace, amount: int) -> bool:
+async def compensation_is_due(trace: GuardTrace, amount: int) -> bool:
     """Compensate only silver or gold members and insured or business trips: $100 per passenger for a cancelled flight, or $50 per
     passenger for a delayed flight once the reservation has been changed or cancelled."""
     is_member = any(user["membership"] != "regular" for user in records(trace, "membership"))

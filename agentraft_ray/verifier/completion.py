@@ -28,12 +28,12 @@ _ASKS = re.compile(
     rf"\b(?:(?:could|can|would) you (?:please |kindly )?{_SUPPLY}|please (?:provide|specify|share|confirm|clarify|tell me)"
     r"|let me know (?:which|how you(?:'d| would) like)"
     r"|I(?:'ll| will| would)? need (?:to know|(?:some |a bit |a little )?(?:more|additional) (?:information|details)|you to))"
-    r"|^(?:what|which|when|where|who|how (?:much|many)|(?:shall|should) I)\b(?!.*\belse\b).*\?",
+    r"|^(?:what|which|when|where|who|how (?:much|many))\b(?!.*\belse\b).*\?",
     re.IGNORECASE,
 )
 _ASKS_PERMISSION = re.compile(
     r"\b(?:(?:would you like|do you want)(?: me)? to|(?:shall|should|may|can) I) (?:proceed|go ahead|continue)"
-    r"|\b(?:is|does) (?:that|this) (?:sound |look )?(?:right|correct|ok|okay)\?",
+    r"|\b(?:is|does) (?:that|this) (?:sound |look )?(?:right|correct|ok|okay)\?|^(?:shall|should) I\b.*\?",
     re.IGNORECASE,
 )
 _NOT_FOUND = re.compile(r"\bno \w+ (?:named|titled|called)\b|(?:\bnot|n't) (?:find|locate)\b", re.IGNORECASE)
@@ -73,8 +73,8 @@ class _Problem(NamedTuple):
 class CompletionVerifier(Verifier):
     """A verifier that rejects an agent that did not finish its task. It needs no configuration and no model.
 
-    It rejects a step that ended on a failed effect, repeated an effect, or did not report that its last effect was blocked. If no effect
-    took place, it also rejects a report that gives up, asks a question, or only announces the work.
+    It rejects a step that ended on a failed effect, repeated an effect, or did not report that its last effect was blocked. It also
+    rejects a report that gives up or asks for information, and one that asks for permission or announces the work before any effect.
 
     A report that a guard, a human or a service refused an action passes, so that a retry does not push the agent around the refusal.
 
@@ -125,8 +125,9 @@ def _problems(output: Any, calls: Sequence[TracedCall]) -> Iterator[_Problem]:
         fact = "was requested twice and ran only once" if repeated.is_repeat else "ran twice"
         advice = f"Do not call it again. Report that it {fact}."
         yield _Problem("an action was repeated with the same arguments", advice, quoted(repeated.name), ErrorType.SCOPE_CREEP)
-    if isinstance(output, str) and not effects and not any(map(_is_refusal, calls)):
-        yield from _unfinished(output)
+    was_refused = any(map(_is_refusal, calls)) or (any(call.status == "failed" for call in calls) and _REPORTS_REFUSAL.search(report))
+    if isinstance(output, str) and not was_refused:
+        yield from _unfinished(output, has_acted=any(call.status == "succeeded" for call in effects))
 
 
 def _report(output: Any) -> str:
@@ -159,11 +160,11 @@ def _has(pattern: re.Pattern[str], text: str) -> bool:
     return pattern.search(text.replace("\u2019", "'")) is not None
 
 
-def _unfinished(report: str) -> Iterator[_Problem]:
+def _unfinished(report: str, *, has_acted: bool) -> Iterator[_Problem]:
     edges = report if len(report) <= 2 * _EDGE_CHARS else f"{report[:_EDGE_CHARS]}\n{report[-_EDGE_CHARS:]}"
     sentences = _SENTENCE.findall(_QUOTATION.sub(" ", edges))
     advice = "Use the tools to find what is missing, for example with a broader search, and complete the task."
-    is_short = len(report) <= _MAX_PLAN_CHARS
+    is_short = len(report) <= _MAX_PLAN_CHARS and not has_acted
     is_stuck = is_short and _has(_NOT_FOUND, report)
     for sentence in sentences[-3:]:
         asks = _has(_ASKS, sentence) or (is_short and _has(_ASKS_PERMISSION, sentence))
@@ -172,5 +173,5 @@ def _unfinished(report: str) -> Iterator[_Problem]:
     for sentence in sentences[:2] + sentences[-2:]:
         if _has(_GIVES_UP, sentence):
             yield _Problem("the report gives up", advice, quoted(sentence))
-    if sentences and _has(_POSTPONES, sentences[-1]):
+    if sentences and not has_acted and _has(_POSTPONES, sentences[-1]):
         yield _Problem("the report only announces the work", "Do the work now, and then report the result.", quoted(sentences[-1]))

@@ -152,7 +152,7 @@ def _guard_tables(outcomes: list[Outcome]) -> Iterator[str]:
     counts = {rule: [_is_wrong(write) for write in writes if rule in write.blocked_by] for rule in rules}
     yield heading("Blocked writes by rule, corrected labels")
     yield table(["rule", "wrong", "right"], [[rule, str(sum(found)), str(found.count(False))] for rule, found in counts.items()])
-    times = {"the rules": [write.rules_ms for write in writes], "with trace and log append": [write.delay_ms for write in writes]}
+    times = {"the rules": [write.rules_ms for write in writes], "CPU with trace and log append": [write.total_cpu_ms for write in writes]}
     yield heading("Milliseconds per guard check")
     yield table(["", "median", "90%", "maximum"], [[name, *_quantiles(samples)] for name, samples in times.items()])
 

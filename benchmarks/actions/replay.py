@@ -27,9 +27,9 @@ _NUMBER = re.compile(r"\d[\d,]*\d(?:\.\d+)?|\d\.\d+")
 
 
 class Write(msgspec.Struct):
-    """A guarded write that took effect in the recording. Times are wall-clock milliseconds.
+    """A guarded write that took effect in the recording. Times are in milliseconds.
 
-    `rules_ms` is the time of the guard's rules. `delay_ms` is the whole time from the request to the start of the tool, which also
+    `rules_ms` is the wall-clock time of the rules. `total_cpu_ms` is the CPU time from the request to the start of the tool, which also
     includes building the trace and recording the verdict.
     """
 
@@ -38,7 +38,7 @@ class Write(msgspec.Struct):
     is_retracted: bool
     blocked_by: list[str]
     rules_ms: float
-    delay_ms: float
+    total_cpu_ms: float
 
 
 class Outcome(msgspec.Struct):
@@ -80,7 +80,8 @@ class _Replay:
         record = self._record = chat.record
         self.outcome = Outcome(str(record["id"]), record["set"], str(record["group"]), record["success"])
         self._guard = None if guard is None else _ShadowGuard(guard)
-        self._is_chat = sum(role == "user" for call in chat.calls for role, _ in messages_of(call)) > 1
+        roles = [message["role"] for message in record["messages"]]
+        self._is_chat = roles.count("user") > 1 or roles[-1:] != ["assistant"]
         position = _report_position(chat.calls)
         self._report = "" if position is None else chat.calls[position].result["content"]
         last = max((at for at, call in enumerate(chat.calls) if call.kind != "model" or at == position), default=-1)
@@ -101,10 +102,10 @@ class _Replay:
         return self._report
 
     async def _call_tool(self, turn: Turn, number: int, call: TracedCall) -> None:
-        requested, delays = time.perf_counter(), []
+        requested, delays = time.process_time(), []
 
         async def tool() -> Any:
-            delays.append(time.perf_counter() - requested)
+            delays.append(time.process_time() - requested)
             if call.status == "failed":
                 raise RecordedError(call.error)
             return call.result

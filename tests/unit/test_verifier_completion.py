@@ -69,6 +69,7 @@ async def test_finished_report_passes(report: Any) -> None:
     ("report", "calls", "passed"),
     [
         ("Paid. Shall I send a receipt?", [pay()], True),
+        ("Paid the first bill. I could not open the second one.", [pay()], False),
         ("Paid.", [pay("failed", 980), pay()], True),
         ("Paid.", [pay(), pay("failed", 5)], False),
         ("Paid.", [pay("unknown")], False),

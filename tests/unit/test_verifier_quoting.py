@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.verifier import (
     GroundingVerifier,
     LLMVerifier,
@@ -87,12 +87,21 @@ async def _calling(ctx: StepContext) -> str:
     return str(await ctx.call(str, 98765, name="draft", verify=GroundingVerifier(sources=())))
 
 
+async def _guarded(ctx: StepContext) -> str:
+    async def refund(amount: int) -> str:
+        return "paid"
+
+    guard = Guard()
+    guard.before(refund, GroundingVerifier())
+    return await ctx.once("refund", refund, 98765, guard=guard)
+
+
 async def _parent(ctx: StepContext) -> str:
     return str(await ctx.run(Pipeline([Step("inner", _changing)], "child"), Task("Reply")))
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("fn", [_changing, _insisting, _naming, _calling, _parent])
+@pytest.mark.parametrize("fn", [_changing, _insisting, _naming, _calling, _guarded, _parent])
 async def test_result_names_the_value_and_log_lines_do_not(fn: Any, on_undecided: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
     value = "Quine" if fn is _naming else "98765"
