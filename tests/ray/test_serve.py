@@ -42,12 +42,12 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
 
     async with (
         serving(settings, opening) as address,
-        httpx.AsyncClient(base_url=address.url, headers={"Authorization": f"Bearer {address.token}"}, timeout=120) as client,
+        httpx.AsyncClient(base_url=address.url, headers={"Authorization": f"Bearer {address.token}"}, timeout=120) as http,
     ):
-        await client.post("/v1/runs", json={"pipeline": "delegating", "goal": "ship", "run_id": run_id})
+        await http.post("/v1/runs", json={"pipeline": "delegating", "goal": "ship", "run_id": run_id})
         await until("waiting")
-        [wait] = (await client.get(f"/v1/runs/{run_id}")).json()["child_waits"]
-        response = await client.post(f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer", json={"answer": "yes"})
+        [wait] = (await http.get(f"/v1/runs/{run_id}")).json()["child_waits"]
+        response = await http.post(f"/v1/runs/{run_id if through == 'parent' else wait['run_id']}/answer", json={"answer": "yes"})
         assert response.status_code == 202, response.text
         await until("succeeded")
         assert (await client.output(run_id, "delegate")).value == "yes"
