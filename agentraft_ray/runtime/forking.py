@@ -147,7 +147,8 @@ class Sharing:
         if isinstance(record, RolledBack):
             changed["removed"] = tuple(sorted((places[step], position) for step, position in record.removed))
         if isinstance(record, CostBooked):
-            changed["given_up"] = tuple((places[step], attempt, sample) for step, attempt, sample in record.given_up)
+            for name in ("given_up", "unmade"):
+                changed[name] = tuple((places[step], attempt, sample) for step, attempt, sample in getattr(record, name))
         certificate = getattr(record, "certificate", None)
         if certificate is not None:
             changed["certificate"] = replace(certificate, step=places[certificate.step])
@@ -167,7 +168,7 @@ def _steps_of(record: Record) -> Iterator[int]:
     if isinstance(record, RolledBack):
         found += [step for step, _ in record.removed]
     if isinstance(record, CostBooked):
-        found += [key[0] for key in record.given_up]
+        found += [key[0] for key in (*record.given_up, *record.unmade)]
     return (step for step in found if step >= 0)
 
 

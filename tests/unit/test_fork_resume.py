@@ -421,6 +421,19 @@ async def test_a_fork_at_the_first_step_runs_everything_again() -> None:
     assert chain.calls == ["a", "b", "c"] * 2
 
 
+async def test_fork_with_renumbered_steps_releases_the_reserve_of_a_suspended_attempt() -> None:
+    store, budget = InMemoryCheckpointStore(), Budget(tokens=1_000, reserve=Cost(tokens=100))
+    steps = [Step("ask", lambda ctx: ctx.ask("Which city?"), after=()), Step("book", lambda ctx: "booked", after=("ask",))]
+    origin = wrap(Pipeline(steps), store=store, budget=budget)
+    await origin.run(Task("t", id="r"))
+    await origin.answer("r", "Lyon")
+    assert (await origin.resume("r")).success
+
+    renumbered = wrap(Pipeline([Step("first", lambda ctx: "new", after=()), *steps]), store=store, budget=budget)
+    fork = await RunLogs(store, NoCipher()).fold(await renumbered.fork("r", "book"))
+    assert (fork.reservations, fork.charged.tokens) == ({}, 0)
+
+
 async def test_a_fork_begins_at_a_step_that_the_run_did_not_have() -> None:
     chain = Chain()
     chain.block = False
