@@ -156,8 +156,8 @@ class RayMeter(Meter):
 
 Figures = dict[str, float | int | str]
 
-_HEARTBEAT_S = 0.5
-_HEARTBEATS_PER_REPORT = 4  # of figures for metrics, which Ray takes on every ten seconds
+_HEARTBEAT_S = 1.0
+_HEARTBEATS_PER_REPORT = 5  # of figures for metrics, which Ray takes on every ten seconds
 
 
 class ControlledActor:
@@ -177,6 +177,7 @@ class ControlledActor:
         self._work_loop: asyncio.AbstractEventLoop | None = None
         self._observer = None if observing is None else Observer(observing, self._shown)
         self._heartbeats = 0
+        self._never = asyncio.Event()
         self._listener: Listener | None = None
         try:
             self._heartbeat(asyncio.get_running_loop())
@@ -213,6 +214,10 @@ class ControlledActor:
     async def ping(self) -> bytes:
         """A `Pong`; it comes even while the work loop is blocked, and says for how long it has been."""
         return encode(Pong(self.incarnation, os.getpid(), self._lag_s()))
+
+    async def wait_forever(self) -> None:
+        """Never return. Ray fails the call when this process ends, so the caller learns of that without polling."""
+        await self._never.wait()
 
     async def drain(self) -> None:
         """Accept nothing new from now on; work in progress continues."""

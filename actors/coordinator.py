@@ -105,6 +105,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _CREDITS_MAX = 50_000  # requests that this coordinator has at one worker
 _RESERVED_CREDITS_MAX = 1  # the same for one that does one step at a time, so that the next step goes to the first free worker
+_IDLE_TICKS = 20  # a coordinator without runs checks its lease this many times less often
 _GC_THRESHOLD = 50_000  # a coordinator holds many live objects, which every collection would visit
 
 
@@ -396,7 +397,7 @@ class CoordinatorActor(ControlledActor):
     async def _tick(self) -> None:
         was_late = False
         while True:
-            await asyncio.sleep(self.timings.tick_s)
+            await asyncio.sleep(self.timings.tick_s * (1 if self.scheduler.runs or was_late else _IDLE_TICKS))
             if self.owner.is_revoked:
                 _log.error("coordinator %d was replaced while it did not answer; it exits", self.settings.index)
                 self._leave(1)

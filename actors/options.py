@@ -96,7 +96,7 @@ CLASSES = {
 """Role -> class. All of them are plain classes; only this file knows that they are actors."""
 
 _FETCH_S = 60.0
-_CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release_lease", "revoke_lease")
+_CONTROL = ("ping", "cancel", "drain", "stats", "flush", "renew_lease", "release_lease", "revoke_lease", "wait_forever")
 _BLOCKED_BY_USERS = ("worker", "verifier")  # they run users' code
 _USERS_NICENESS = 5  # at least, so that steps do not take the core from a coordinator; see decision 0033
 _CONTROL_CALLS_MAX = 16

@@ -14,6 +14,9 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 __all__ = ["Child", "ChildSpec", "Create", "Drain", "Kill", "RestartLedger", "Seen", "Supervisor", "SupervisorEvent", "decide"]
 
+_MAX_INTERVAL_S = 5.0  # between two checks while all children are healthy
+_CHECKS_PER_TIMEOUT = 6
+
 
 @dataclass(frozen=True, slots=True)
 class ChildSpec:
@@ -216,6 +219,9 @@ class ActorFactory(Protocol):
     async def create(self, spec: ChildSpec) -> None:
         """Make the child, or find the living one of that name."""
 
+    async def wait_for_change(self, timeout_s: float) -> None:
+        """Return when a child's process ends or a child is created, or after `timeout_s`."""
+
 
 class Supervisor:
     """One for one: a child that fails is restarted alone. `start`, then `run` until it is cancelled, then `stop`.
@@ -241,6 +247,7 @@ class Supervisor:
         self._on_event = on_event
         self._every_s, self._clock, self._sleep = every_s, clock, sleep
         self._children: dict[str, Child] = {}
+        self._checked_at_s = 0.0
         self._turn = asyncio.Lock()  # children are created and ended one at a time: no two have one name, and none is missed
 
     async def start(self) -> None:
@@ -281,15 +288,32 @@ class Supervisor:
                 await self._create(spec, why)
 
     async def run(self) -> None:
-        """Supervise the children until cancelled."""
+        """Supervise the children until cancelled.
+
+        A ping through Ray costs milliseconds of CPU, so healthy children are checked less often. A process that ends is still noticed
+        immediately, and a hung one at most a sixth of its timeout later.
+        """
         while True:
             await self.look()
             await self._sleep(self._every_s)
+            interval_s = min([_MAX_INTERVAL_S, *(spec.unresponsive_timeout_s / _CHECKS_PER_TIMEOUT for spec in self._specs)])
+            if self.is_healthy and interval_s > self._every_s:
+                await self._actor_factory.wait_for_change(interval_s - self._every_s)
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether every child answered the latest check, and none is draining or in a crash loop."""
+        return all(
+            child.answered_at_s is not None and child.answered_at_s >= self._checked_at_s and child.draining_since_s is None
+            for child in self._children.values()
+        )
 
     async def look(self) -> None:
         """One round: check all children at once, then act in their order."""
         known = [(spec, self._children[spec.name]) for spec in self._specs if spec.name in self._children]
+        started_at_s = self._clock()
         seen = await asyncio.gather(*(self._seen(spec, child) for spec, child in known))
+        self._checked_at_s = started_at_s
         for (spec, before), one in zip(known, seen, strict=True):
             async with self._turn:
                 if self._children.get(spec.name) is before:  # else it was removed or replaced during the check

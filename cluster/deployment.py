@@ -80,6 +80,9 @@ class RayActorFactory:
         self._authority = CertificateAuthority.generate()
         self._handles: dict[str, Any] = {}
         self._peers: dict[str, ray_calls.RayPeer] = {}
+        self._direct_peers: dict[str, ray_calls.RayPeer] = {}
+        self._exits: dict[str, asyncio.Task[None]] = {}
+        self._changed = asyncio.Event()
         self._first: asyncio.Future[None] | None = None
         self._turn = asyncio.Lock()
 
@@ -96,6 +99,33 @@ class RayActorFactory:
         """See `ActorFactory.stats`."""
         found: Mapping[str, float | int | str] | None = await self._call(name, "stats")
         return found
+
+    async def poll_stats(self, name: str) -> Figures | None:
+        """Return the result of `stats` over a direct connection. That is much cheaper, but needs the actor's work loop."""
+        peer = self._direct_peers.get(name) or self._direct_peers.setdefault(name, ray_calls.RayPeer(name, direct={"stats"}))
+        found: Figures | None = await _call_or_none(peer, "stats")
+        return found
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        """See `ActorFactory.wait_for_change`."""
+        for name in self._handles.keys() - self._exits.keys():
+            self._exits[name] = asyncio.create_task(self._watch_exit(name))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+        self._changed.clear()
+
+    async def stop_watching(self) -> None:
+        """Cancel the calls that `wait_for_change` has left open."""
+        for task in self._exits.values():
+            task.cancel()
+        await asyncio.gather(*self._exits.values(), return_exceptions=True)
+
+    async def _watch_exit(self, name: str) -> None:
+        with contextlib.suppress(AgentRaftError):
+            await self._peer(name).call("wait_forever")
+        del self._exits[name]
+        self._changed.set()
 
     async def drain(self, name: str) -> None:
         """See `ActorFactory.drain`."""
@@ -134,6 +164,7 @@ class RayActorFactory:
         args = (place.role, spec.name, place.args(), self._authority)
         create = partial(options.create, *args, **demands, node_id=place.node_id, observing=place.observing)
         self._handles[spec.name] = await runtime_threads.run(ray_calls.start, spec.name, create)
+        self._changed.set()
 
     def without_place(self) -> dict[str, str]:
         """The actors that no node has room for, and what each of them claims; blocks. Raises AgentRaftError where Ray does not say."""
@@ -151,12 +182,18 @@ class RayActorFactory:
         self._peers.pop(name, None)
 
     async def _call(self, name: str, method: str) -> Any:
-        peer = self._peers.get(name) or self._peers.setdefault(name, ray_calls.RayPeer(name))
-        try:
-            async with asyncio.timeout(_CALL_S):
-                return await peer.call(method)
-        except (PeerLost, TimeoutError):
-            return None
+        return await _call_or_none(self._peer(name), method)
+
+    def _peer(self, name: str) -> ray_calls.RayPeer:
+        return self._peers.get(name) or self._peers.setdefault(name, ray_calls.RayPeer(name))
+
+
+async def _call_or_none(peer: ray_calls.RayPeer, method: str) -> Any:
+    try:
+        async with asyncio.timeout(_CALL_S):
+            return await peer.call(method)
+    except (PeerLost, TimeoutError):
+        return None
 
 
 _EVERY_S = 1.0
@@ -381,8 +418,11 @@ class Deployment:
         return await self._actor_factory.ping(name) is not None
 
     async def figures(self, name: str) -> Figures | None:
-        """See `ActorOperations.figures`."""
-        return await self._actor_factory.stats(name)
+        """See `ActorOperations.figures`. Coordinators and verifiers are polled every second, even when the cluster is idle."""
+        place = self._actor_factory.places.get(name)
+        if place is not None and place.role in {"coordinator", "verifier"}:
+            return await self._actor_factory.poll_stats(name)
+        return await self._actor_factory.stats(name)  # steps may block a worker's loop
 
     async def tell(self, groups: Mapping[str, list[str]]) -> bool:
         """See `ActorOperations.tell`."""
@@ -420,6 +460,7 @@ class Deployment:
         for watch in self._watches:
             watch.cancel()
         await asyncio.gather(*self._watches, return_exceptions=True)
+        await self._actor_factory.stop_watching()
         await asyncio.gather(*(self._drain(index) for index in range(self._spec.coordinators)))
         actors = list(self._actor_factory.places)
         pongs = await asyncio.gather(*(self._actor_factory.ping(name) for name in actors))
@@ -523,6 +564,9 @@ class Deployment:
         since: dict[str, float] = {}
         while True:
             await asyncio.sleep(_PLACES_EVERY_S)
+            if self._supervisor.is_healthy:
+                since = {}
+                continue
             try:
                 found = await runtime_threads.run(self._actor_factory.without_place)
             except AgentRaftError as error:

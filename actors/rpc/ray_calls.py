@@ -6,7 +6,7 @@ Every exception of Ray ends here: a call either answers or raises PeerLost.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 import ray
@@ -35,16 +35,20 @@ _OVER_RAY = frozenset(
         "revoke_lease",
         "shut_down",
         "stats",
+        "wait_forever",
     }
 )
 """Calls about the process itself, and calls that must reach a process whose work loop is blocked. All others use the connection."""
 
 
 class RayPeer(SocketPeer):
-    """A named actor. It is looked up at the first call, and again after it was lost: what has the name by then is asked."""
+    """A named actor. It is looked up at the first call, and again after it was lost: what has the name by then is asked.
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name, _OVER_RAY)
+    The methods in `direct` use the connection even if they would otherwise go through Ray.
+    """
+
+    def __init__(self, name: str, direct: Collection[str] = ()) -> None:
+        super().__init__(name, _OVER_RAY.difference(direct))
         self._handle: Any = None
 
     def __repr__(self) -> str:

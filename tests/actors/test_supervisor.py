@@ -149,6 +149,7 @@ class ActorFactory:
         self.figures: dict[str, float | int | str] = {}
         self.calls: list[tuple[str, str]] = []
         self.starts = 0
+        self.waits: list[float] = []
         self.refuses: set[str] = set()
         self.crashes: set[str] = set()
 
@@ -160,6 +161,10 @@ class ActorFactory:
         for name in self.crashes & set(self.alive):
             self.live(name)
         await asyncio.sleep(0)
+
+    async def wait_for_change(self, timeout_s: float) -> None:
+        self.waits.append(timeout_s)
+        await self.sleep(timeout_s)
 
     def live(self, name: str) -> None:
         self.starts += 1
@@ -308,6 +313,24 @@ async def test_the_loop_runs_until_it_is_cancelled() -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
     assert task.cancelled()
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "incarnation", "waits"),
+    [(600.0, "healthy", {4.0}), (18.0, "healthy", {2.0}), (3.0, "healthy", set()), (600.0, None, set())],
+    ids=["healthy", "short timeout", "very short timeout", "silent"],
+)
+async def test_only_healthy_children_are_checked_less_often(timeout_s: float, incarnation: str | None, waits: set[float]) -> None:
+    home = Home(ChildSpec("child", "worker", unresponsive_timeout_s=timeout_s))
+    await home.supervisor.start()
+    home.actor_factory.alive["child"] = incarnation
+    await home.actor_factory.sleep(1.0)
+    task = asyncio.create_task(home.supervisor.run())
+    while home.actor_factory.now_s < 20.0:
+        await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    assert set(home.actor_factory.waits) == waits
 
 
 class SlowLook(ActorFactory):

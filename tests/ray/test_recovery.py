@@ -17,6 +17,7 @@ from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster.deployment import RayActorFactory
 from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
 
 pytestmark = pytest.mark.ray
@@ -123,6 +124,23 @@ def test_takeover_needs_no_worker_connection(hardy: Cluster) -> None:
 
     before = connections_to(pid)
     assert asyncio.run(disown()) == before
+
+
+def test_process_exit_wakes_the_supervisor(hardy: Cluster) -> None:
+    async def kill_and_wait() -> None:
+        factory, name = RayActorFactory(), f"{hardy.name}/worker//1"
+        factory._handles[name] = None
+        pong = await factory.ping(name)
+        assert pong is not None
+        waiting = asyncio.create_task(factory.wait_for_change(600.0))
+        await factory.ping(name)  # the call that `wait_for_change` leaves open is sent meanwhile
+        await factory.ping(name)
+        assert not waiting.done()
+        os.kill(pong.pid, signal.SIGKILL)
+        await asyncio.wait_for(waiting, 120.0)
+
+    asyncio.run(kill_and_wait())
+    eventually(lambda: "hardy/worker//1" in hardy.stats())
 
 
 @pytest.mark.parametrize("victim", ["coordinator/0", "worker//0", "verifier/0", "store", "breaker"])
