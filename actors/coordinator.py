@@ -30,7 +30,6 @@ from agentraft_ray.actors.rpc.messages import (
     RunSubmission,
     StepRequest,
     SubmissionAccepted,
-    SubmissionReplies,
     SubscriptionStarted,
     VerdictRequest,
     decode,
@@ -38,10 +37,10 @@ from agentraft_ray.actors.rpc.messages import (
     failure_of,
     outcome_of,
 )
-from agentraft_ray.actors.rpc.peer import Peer, PeerLost
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost, Receiver
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
-from agentraft_ray.actors.rpc.server import Subscriptions
+from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker import BreakerPolicy
@@ -149,9 +148,7 @@ class CoordinatorActor(ControlledActor):
         self._tasks: set[asyncio.Task[None]] = set()
         self._opening = asyncio.Lock()
         self._is_open = False
-        self.subscriptions = Subscriptions(
-            self.incarnation, hold_s=self.timings.collect_hold_s, max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
-        )
+        self.subscriptions = Subscriptions(max_silent_s=self.timings.max_silent_s, clock=self.timings.clock)
         cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
         self.store.own_cipher = cipher
@@ -199,16 +196,16 @@ class CoordinatorActor(ControlledActor):
             return encode(Loaded(b"", "InvalidConfig", f"{type(error).__name__}: {error}"))
 
     async def submit(self, client: str, batch: bytes) -> bytes:
-        """Admit tasks; list[RunSubmission] -> `SubmissionReplies`. Accepted submissions are stored."""
+        """Admit tasks; list[RunSubmission] -> list[SubmissionAccepted]. Accepted submissions are stored."""
         await self._ready()
-        session, follower = self.subscriptions.welcome(client), _RemoteFollower(self.subscriptions, client)
+        follower = _RemoteFollower(self.subscriptions, client)
         requests: list[RunSubmission] = decode(batch, list[RunSubmission])
         submissions = [self._submission(request, follower) for request in requests]
         answers = iter(await self.manager.submit([one for one in submissions if one is not None]))
         replies = [
             _reply(request.run_id, None if one is None else next(answers)) for request, one in zip(requests, submissions, strict=True)
         ]
-        return encode(SubmissionReplies(session, replies))
+        return encode(replies)
 
     def _submission(self, request: RunSubmission, follower: _RemoteFollower) -> RunRequest[LoadedPipeline] | None:
         """Return the submission for a request, or None if its definition must be registered first."""
@@ -220,13 +217,10 @@ class CoordinatorActor(ControlledActor):
             request.run_id, hosted, request.task, follower, request.listening, request.budget, request.trace, passive=request.passive
         )
 
-    async def collect(self, client: str, session: str, seen: int, waits: bool = True) -> bytes:
-        """The notifications for a client; `NotificationPage`. This waits until there are some.
-
-        The client has `seen` notifications of `session`; they are forgotten here. Without `waits` it leaves until it asks again.
-        """
-        await self._ready()
-        return encode(await self.subscriptions.collect(client, session, seen, waits=waits))
+    def open_channel(self, channel: Channel, client: str) -> Receiver:
+        """Accept the channel on which a client is notified about the runs that it submits from now on."""
+        self.at_work()
+        return self.subscriptions.connect(channel, client)
 
     async def describe(self) -> bytes:
         """The settings of this coordinator, with the groups of workers that there are by now: all that a program must know."""
@@ -287,7 +281,6 @@ class CoordinatorActor(ControlledActor):
         left = 0
         if self._is_open:
             left = await self.manager.close()
-            self.subscriptions.release()
             for breakers in self._breakers.values():
                 await breakers.close()
             await self.owner.leave()

@@ -1,14 +1,13 @@
 """A program's client of a deployment: it submits tasks in batches, gets notifications, and submits again when a coordinator dies.
 
 Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is unfinished is simply submitted
-again: what has finished meanwhile is answered from its log. Notifications are numbered and confirmed with the next question,
-so that none is lost with a reply.
+again: what has finished meanwhile is answered from its log. Coordinators push notifications over a channel; when that channel
+breaks, notifications may have been lost, and the same recovery applies.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import secrets
 import time
@@ -29,19 +28,16 @@ from agentraft_ray.actors.rpc.messages import (
     Failed,
     Loaded,
     Notification,
-    NotificationPage,
     Outcome,
     RunSubmission,
     StepsOnDemand,
     SubmissionAccepted,
-    SubmissionReplies,
     SubscriptionStarted,
     decode,
     encode,
     result_of,
 )
-from agentraft_ray.actors.rpc.peer import Peer, PeerLost
-from agentraft_ray.actors.rpc.server import process_of
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.client.subscriptions import undecided
@@ -67,6 +63,8 @@ __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscr
 _log = logging.getLogger("agentraft_ray")
 
 _BATCH_MAX = 500
+_ACKNOWLEDGEMENT = b""
+_NOTIFICATIONS = list[Notification]
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
 _LOST_S_MAX = 120.0  # a coordinator that is gone for longer than this is not coming back
 CLOSED = "the cluster was closed in this program; continue with resume_all, or the same tasks, on another one over the same store"
@@ -77,7 +75,7 @@ class Subscription:
     """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it is parked.
 
     `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_event` and `on_attached` get the
-    notifications about its events. `session` = that of the coordinator that sends its notifications, "" for none yet. `is_unknown` = the
+    notifications about its events. `is_submitted` = its notifications come on the current channel. `is_unknown` = the
     coordinator has asked for the definition, also where the run exists. `is_attached` = the coordinator sends this program the events of
     the run: it will repeat any earlier notification of its end.
     """
@@ -89,13 +87,13 @@ class Subscription:
     on_event: Callable[[EventNotification], None] | None = None
     on_attached: Callable[[SubscriptionStarted], None] | None = None
     accepted: asyncio.Future[SubmissionAccepted] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-    session: str = ""
+    is_submitted: bool = False
     is_unknown: bool = False
     is_attached: bool = False
 
     def hears(self, notification: Notification) -> bool:
-        """Whether a notification is for this one: subscribers to events get no end or pause before the events."""
-        return self.is_attached or not self.submission.listening or not isinstance(notification, Outcome)
+        """Whether a notification is for this one: subscribers to events get no event, end or pause before they are attached."""
+        return self.is_attached or not self.submission.listening or not isinstance(notification, Outcome | EventNotification)
 
 
 class CoordinatorClient:
@@ -119,11 +117,8 @@ class CoordinatorClient:
         self._subscriptions: dict[str, list[Subscription]] = {}
         self._queue: list[Subscription] = []
         self._registered: set[bytes] = set()
-        self._session = ""
-        self._seen = 0  # notifications of this session
-        self._is_split = False  # another session has accepted something than the one that notifies us
+        self._channel: Channel | None = None
         self._flusher: asyncio.Task[None] | None = None
-        self._listener: asyncio.Task[None] | None = None
         self._is_closed = False
 
     # --- what a cluster does ---------------------------------------------------------------------------------------------------
@@ -138,8 +133,6 @@ class CoordinatorClient:
             return
         others.append(subscription)
         self._send(subscription)
-        if self._listener is None or self._listener.done():
-            self._listener = asyncio.get_running_loop().create_task(self._listen())
 
     def forget(self, subscription: Subscription) -> None:
         """This caller no longer waits for its run; the run continues."""
@@ -169,10 +162,11 @@ class CoordinatorClient:
     async def close(self) -> None:
         """Stop listening; the runs continue. The futures of all that is still followed fail with StoreUnavailable."""
         self._is_closed = True
-        tasks = [task for task in (self._flusher, self._listener) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        if self._channel is not None:
+            self._channel.close()
+        if self._flusher is not None:
+            self._flusher.cancel()
+            await asyncio.gather(self._flusher, return_exceptions=True)
         for subscription in self._everyone():
             self._fail(subscription, StoreUnavailable(CLOSED))
 
@@ -189,6 +183,8 @@ class CoordinatorClient:
             try:
                 await self._submit([one for one in await self._with_definitions(batch) if self._is_followed(one)])
             except AgentRaftError as error:
+                if self._channel is None:  # the coordinator is unreachable, so the other batches would only wait as long again
+                    batch, self._queue = self._everyone(), []
                 for one in batch:
                     self._fail(one, error)
 
@@ -216,9 +212,9 @@ class CoordinatorClient:
         if not batch:
             return
         data = encode([one.submission for one in batch])
-        submitted: SubmissionReplies = decode(await self.call("submit", self._client, data), SubmissionReplies)
+        channel, answers = await self._with_retries(lambda: self._call_submit(data))
         again: list[Subscription] = []
-        for one, accepted in zip(batch, submitted.answers, strict=True):
+        for one, accepted in zip(batch, answers, strict=True):
             if accepted.error == UNKNOWN_DEFINITION:  # never registered, or before the coordinator restarted
                 self._registered.discard(one.submission.definition)
                 one.is_unknown = True
@@ -228,13 +224,22 @@ class CoordinatorClient:
             elif accepted.error:
                 self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
             else:
-                one.session = submitted.session
-                self._is_split = self._is_split or submitted.session != self._session
+                one.is_submitted = channel is self._channel
+                if not one.is_submitted:  # the channel broke during the call
+                    again.append(one)
                 if not one.accepted.done():
                     one.accepted.set_result(accepted)
         if again:
             self._queue += again
             await asyncio.sleep(self._pauses_s[0])
+
+    async def _call_submit(self, data: bytes) -> tuple[Channel, list[SubmissionAccepted]]:
+        """Submit a batch. Return the channel that was open when the call started, and the answers."""
+        channel = self._channel
+        if channel is None:
+            channel = self._channel = await self._peer.open_channel(self, self._client)
+            channel.send(_ACKNOWLEDGEMENT)  # of the notifications that arrived while it was being opened
+        return channel, decode(await self._peer.call("submit", self._client, data), list[SubmissionAccepted])
 
     def _fail(self, subscription: Subscription, error: AgentRaftError) -> None:
         self.forget(subscription)
@@ -245,45 +250,27 @@ class CoordinatorClient:
 
     # --- coming in -------------------------------------------------------------------------------------------------------------
 
-    async def _listen(self) -> None:
-        while True:
-            try:
-                has_heard = False
-                while self._subscriptions or has_heard:  # one more poll after the last run: the next one often follows at once
-                    reply = await self._with_retries(lambda: self._peer.call("collect", self._client, self._session, self._seen))
-                    page: NotificationPage = decode(reply, NotificationPage)
-                    has_heard = bool(self._subscriptions and page.notifications)
-                    self._hear(page)
-            except AgentRaftError as error:
-                for subscription in self._everyone():
-                    self._fail(subscription, error)
-                return
-            with contextlib.suppress(AgentRaftError):  # the coordinator then forgets us at once, not after a while
-                await self._peer.call("collect", self._client, self._session, self._seen, False)
-            if not self._subscriptions:
-                return
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any run is followed."""
+        return bool(self._subscriptions)
 
-    def _hear(self, page: NotificationPage) -> None:
-        if page.session != self._session:
-            self._session, self._seen, self._is_split = page.session, 0, True
-            for subscription in self._everyone():
-                subscription.is_attached = False
-        new = page.notifications[max(0, self._seen - page.start) :]
-        self._seen = max(self._seen, page.start + len(page.notifications))
-        if self._is_split:
-            self._submit_again()
-        for notification in new:
+    def message_received(self, message: bytes) -> None:
+        """Deliver a batch of notifications."""
+        notifications: list[Notification] = decode(message, _NOTIFICATIONS)
+        for notification in notifications:
             self._take(notification)
+        if self._channel is not None:
+            self._channel.send(_ACKNOWLEDGEMENT)
 
-    def _submit_again(self) -> None:
-        """This session does not know the submissions of an earlier one."""
-        self._is_split = False
-        again = [one for one in self._everyone() if one.session not in {"", self._session}]
+    def channel_closed(self, error: PeerLost) -> None:
+        """Submit all followed runs again, on a new channel."""
+        self._channel = None
+        again = [one for one in self._everyone() if one.is_submitted]
+        for one in self._everyone():
+            one.is_submitted = one.is_attached = False
         if again:
-            if any(process_of(one.session) != process_of(self._session) for one in again):
-                _log.warning("%s was restarted; %d of its runs are submitted again", self._peer.name, len(again))
-            for one in again:
-                one.session = ""
+            _log.warning("%s; %d of its runs are submitted again", error, len(again))
             self._send(*again)
 
     def _take(self, notification: Notification) -> None:
@@ -315,7 +302,7 @@ class CoordinatorClient:
         if notification.error == "RunNotFound" and subscription.submission.task is not None:
             run_id = notification.run_id
             _log.warning("run %s: the store has lost it; it is submitted again", run_id, extra={"run_id": run_id})
-            subscription.session = ""
+            subscription.is_submitted = False
             self._send(subscription)
         else:
             self._fail(subscription, error_of(notification.error, notification.message, dict(notification.fields)))

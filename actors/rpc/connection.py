@@ -164,9 +164,13 @@ class Connection(FrameProtocol):
         """Return True if the peer owes this end a message."""
         return not all(result.done() for result in self._calls.values())
 
+    def _may_wait(self) -> bool:
+        """Return True if this end is waiting, or can start to wait without sending anything."""
+        return self._is_waiting()
+
     async def _watch_silence(self) -> None:
         """Check a silent peer. TCP alone waits too long for a peer that is gone, and gives up on a peer that is too busy to read."""
-        while self._is_waiting():
+        while self._may_wait():
             received, lag_s = self._frames_received, 0.0
             await asyncio.sleep(_QUIET_S)
             if self._frames_received == received and self._is_waiting():
@@ -210,6 +214,8 @@ class ChannelConnection(Connection):
         except BaseException:
             self.close()
             raise
+        if self.is_lost:  # before this task could resume
+            raise self._lost_error()
 
     def close(self) -> None:
         """Close the channel. The receiver is not called again."""
@@ -231,6 +237,9 @@ class ChannelConnection(Connection):
 
     def _is_waiting(self) -> bool:
         return super()._is_waiting() or (self._receiver is not None and self._receiver.is_waiting)
+
+    def _may_wait(self) -> bool:
+        return True
 
 
 async def _connect_tcp(address: Address) -> socket.socket:

@@ -40,7 +40,6 @@ __all__ = [
     "Failed",
     "Loaded",
     "Notification",
-    "NotificationPage",
     "Outcome",
     "Pong",
     "Reply",
@@ -52,7 +51,6 @@ __all__ = [
     "StepRequest",
     "StepWaits",
     "SubmissionAccepted",
-    "SubmissionReplies",
     "SubscriptionStarted",
     "VerdictRequest",
     "decode",
@@ -150,7 +148,7 @@ class EngineState(_Message, frozen=True):
 Reply = Answered | DefinitionMissing | Returning | Scored
 
 MAX_UNACKNOWLEDGED = 2
-"""The number of request batches that may be in flight to one peer. A peer whose event loop is blocked receives no more than this."""
+"""The number of batches that may be in flight to one peer or client. A process whose event loop is blocked receives no more than this."""
 
 
 class ReplyBatch(_Message, frozen=True):
@@ -255,25 +253,6 @@ class Failed(_Message, frozen=True, tag=4):
 
 
 Notification = Outcome | EventNotification | SubscriptionStarted | Failed
-
-
-class SubmissionReplies(_Message, frozen=True):
-    """The answers to a batch of submissions, in its order. `session` as in `NotificationPage`: notifications about these runs belong to
-    it."""
-
-    session: str
-    answers: list[SubmissionAccepted]
-
-
-class NotificationPage(_Message, frozen=True):
-    """What a client has not confirmed yet: notifications of its `session`, the first of which has the number `start`.
-
-    If the session of a submission has ended, there are no notifications about its run: submit it again.
-    """
-
-    session: str
-    start: int
-    notifications: list[Notification]
 
 
 def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = None) -> Outcome:

@@ -38,7 +38,7 @@ class ClientReceiver(Receiver, Protocol):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a response to a sent message is outstanding. Only then is a silent peer checked."""
+        """Whether the actor owes this end a message. Only then is a silent peer checked."""
 
 
 class Peer(Protocol):
@@ -50,4 +50,7 @@ class Peer(Protocol):
         """Call a method of the actor and return its result. Raises PeerLost."""
 
     async def open_channel(self, receiver: ClientReceiver, *args: Any) -> Channel:
-        """Open a channel to the actor, whose method `open_channel(channel, *args)` returns the receiver of its end. Raises PeerLost."""
+        """Open a channel to the actor, whose method `open_channel(channel, *args)` returns the receiver of its end. Raises PeerLost.
+
+        `receiver` may be called before this method returns.
+        """

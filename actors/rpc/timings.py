@@ -25,9 +25,8 @@ class Timings:
 
     tick_s: float = 0.05
     others_poll_s: float = 1.0  # the leases of the other coordinators are looked at
-    collect_hold_s: float = 2.0  # a client that asks for notifications is answered at the latest
     room_wait_s: float = 1.0  # a submission to a full coordinator is answered at the latest, to be made again
-    max_silent_s: float = 60.0  # a client that has not asked for so long is gone; it asks for its runs again when it comes back
+    max_silent_s: float = 60.0  # a client that reads no notifications for this long is disconnected, and later submits its runs again
     load_wait_s: float = 30.0  # a definition is refused if none of the workers that must load it answers for so long
     stall_s: float = 10.0  # a peer that owes replies and is silent for this long is pinged
     ping_s: float = 5.0  # a ping without an answer for so long: the peer is lost

@@ -54,7 +54,6 @@ SERVER = "the store's server"  # `Faults` and `calls` know what coordinators wri
 QUICK = Timings(
     tick_s=0.005,
     others_poll_s=0.05,
-    collect_hold_s=0.2,
     room_wait_s=0.1,
     load_wait_s=0.5,
     stall_s=0.3,

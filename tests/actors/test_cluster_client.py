@@ -24,12 +24,12 @@ ONE, TWO, THREE = (Task("goal", id=name) for name in ("one", "two", "three"))
 
 async def test_results_come_while_the_source_of_the_tasks_waits() -> None:
     peer, one_has_come = FakeCoordinator(), asyncio.Event()
-    peer.notifications = [Outcome("one", "succeeded")]
+    peer.outcomes = [Outcome("one", "succeeded")]
 
     async def tasks() -> AsyncIterator[Task]:
         yield ONE
         await one_has_come.wait()
-        peer.notifications = [*peer.notifications, Outcome("two", "succeeded")]
+        peer.outcomes = [*peer.outcomes, Outcome("two", "succeeded")]
         yield TWO
 
     seen = []
@@ -54,7 +54,7 @@ async def test_a_source_of_tasks_that_raises_raises_in_the_loop_though_runs_are_
 
 def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
     peer, asked = FakeCoordinator(), []
-    peer.notifications = [Outcome("one", "succeeded")]
+    peer.outcomes = [Outcome("one", "succeeded")]
 
     def tasks() -> Iterator[Task]:
         yield ONE
@@ -82,7 +82,7 @@ def report(ctx: StepContext) -> Report:
 
 async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data() -> None:
     peer = FakeCoordinator()
-    peer.notifications = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
+    peer.outcomes = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
     changed = replace(COMPILED, pipeline=Pipeline([Step("a", report)]))
     with cluster_of(peer) as cluster:
         results = Results(cluster, changed, [ONE], 10, False)
@@ -108,9 +108,10 @@ def test_a_handle_follows_its_run_again_when_the_coordinator_is_back() -> None:
         with pytest.raises(TimeoutError):
             run.result(0.05)
         peer.is_gone = True
+        cluster.background.call(peer.disconnect)
         with pytest.raises(StoreUnavailable, match="gone"):
             run.result(WAIT_S)
-        peer.is_gone, peer.notifications = False, [Outcome("run", "succeeded")]
+        peer.is_gone, peer.outcomes = False, [Outcome("run", "succeeded")]
         assert run.result(WAIT_S).status == "succeeded"
 
 

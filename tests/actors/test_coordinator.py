@@ -246,7 +246,6 @@ async def test_who_comes_back_to_a_run_is_not_notified_of_an_approval_that_was_g
     client, other = await cluster.client(), await cluster.client()
     compiled = client.host([say("draft", needs_approval=True), say("mail", needs_approval=True), Step("send", end)])
     assert (await client.run(compiled, "run", until_waiting=True)).waiting_for == ("approval:draft",)
-    await until(client.coordinator_clients[0]._listener.done, "it has left")  # type: ignore[union-attr]
     await other.decide("run", "approve", "draft")
     async with asyncio.timeout(30):
         while (await cluster.state("run")).parked != (Wait("approval", "mail"),):
@@ -560,6 +559,6 @@ async def test_nothing_is_left_of_runs_that_have_finished(start: Start) -> None:
     assert actor.judges.open == 0
     assert all(pool.open == 0 for pool in actor.pools.values())
     await until(lambda: actor.subscriptions.waiting == 0, "the last confirmation")
-    now["s"] = 61.0
-    await until(lambda: len(actor.subscriptions) == 0, "the desk forgets")
     assert not client.coordinator_clients[0]._subscriptions
+    await client.coordinator_clients[0].close()
+    await until(lambda: len(actor.subscriptions) == 0, "the client is forgotten")

@@ -15,11 +15,9 @@ from agentraft_ray import Step, Task
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     Loaded,
-    NotificationPage,
     Outcome,
     RunSubmission,
     SubmissionAccepted,
-    SubmissionReplies,
     SubscriptionStarted,
     decode,
     encode,
@@ -43,10 +41,10 @@ class FakeCoordinator:
     name = "coordinator"
 
     def __init__(self) -> None:
-        self.session = "one"
+        self.receiver: Any = None
         self.submitted: list[str] = []
-        self.notifications: list[Any] = []
-        self.start = 0
+        self.outcomes: list[Outcome] = []  # each is pushed when its run is submitted
+        self.on_submit: Callable[[], object] = lambda: None
         self.accept: Callable[[RunSubmission], SubmissionAccepted] = lambda one: SubmissionAccepted(one.run_id, True)
         self.is_gone = False
 
@@ -57,12 +55,30 @@ class FakeCoordinator:
         if method == "submit":
             asked = decode(args[1], list[RunSubmission])
             self.submitted += [one.run_id for one in asked]
-            return encode(SubmissionReplies(self.session, [self.accept(one) for one in asked]))
-        if method == "register":
-            return encode(Loaded(COMPILED.identity))
-        assert method == "collect"
-        await asyncio.sleep(0.002)
-        return encode(NotificationPage(self.session, self.start, self.notifications))
+            self.notify(*(outcome for outcome in self.outcomes for one in asked if one.run_id == outcome.run_id))
+            self.on_submit()
+            return encode([self.accept(one) for one in asked])
+        assert method == "register"
+        return encode(Loaded(COMPILED.identity))
+
+    async def open_channel(self, receiver: Any, client: str) -> FakeCoordinator:
+        await self.call("register")
+        self.receiver = receiver
+        return self
+
+    def send(self, message: bytes) -> None:
+        pass
+
+    def close(self) -> None:
+        self.receiver = None
+
+    def notify(self, *notifications: Any) -> None:
+        self.receiver.message_received(encode(notifications))
+
+    def disconnect(self) -> None:
+        receiver, self.receiver = self.receiver, None
+        if receiver is not None:
+            receiver.channel_closed(PeerLost("the connection is broken"))
 
 
 def subscription(run_id: str, *, listening: bool = False) -> Subscription:
@@ -73,42 +89,39 @@ def client_of(peer: FakeCoordinator, **words: Any) -> CoordinatorClient:
     return CoordinatorClient("client", peer, pauses_s=(0.001,), **words)
 
 
-async def test_what_was_taken_in_before_the_first_answer_of_another_session_is_submitted_again() -> None:
+async def test_runs_are_submitted_again_when_the_channel_breaks(caplog: pytest.LogCaptureFixture) -> None:
     peer = FakeCoordinator()
     client, run = client_of(peer), subscription("run")
     client.follow(run)
     await run.accepted
-    peer.session = "two"
+    peer.disconnect()
     await until(lambda: len(peer.submitted) == 2, "it is submitted again")
-    peer.notifications = [Outcome("run", "succeeded")]
+    peer.notify(Outcome("run", "succeeded"))
     assert (await run.ended).status == "succeeded"
+    assert "the connection is broken; 1 of its runs are submitted again" in caplog.text
     await client.close()
 
 
-async def test_only_a_coordinator_that_was_restarted_is_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
+async def test_run_is_submitted_again_when_the_channel_breaks_during_the_call() -> None:
     peer = FakeCoordinator()
-    peer.session = "process1.1"
+    peer.on_submit = lambda: len(peer.submitted) == 1 and peer.disconnect()
     client, run = client_of(peer), subscription("run")
     client.follow(run)
-    await run.accepted
-    peer.session = "process1.2"  # this program had left for a moment
-    await until(lambda: len(peer.submitted) == 2, "it is submitted again")
-    assert not caplog.records
-    peer.session = "process2.1"
-    await until(lambda: len(peer.submitted) == 3, "it is submitted once more")
-    assert "coordinator was restarted; 1 of its runs are submitted again" in caplog.text
+    await until(lambda: run.is_submitted, "it is submitted on an open channel")
+    assert peer.submitted == ["run", "run"]
     await client.close()
 
 
-async def test_a_notification_that_comes_twice_is_taken_once() -> None:
-    peer, heard = FakeCoordinator(), []
-    client, run = client_of(peer), subscription("run")
-    run.on_waiting = heard.append
-    client.follow(run)
-    peer.notifications = [Outcome("run", "waiting")]
-    await until(lambda: heard, "the notice")
-    await asyncio.sleep(0.02)
-    assert len(heard) == 1
+async def test_all_runs_fail_together_when_the_coordinator_is_given_up() -> None:
+    peer = FakeCoordinator()
+    client, runs = client_of(peer, max_lost_s=0.01), [subscription(f"run{number}") for number in range(501)]
+    for run in runs:
+        client.follow(run)
+    await runs[-1].accepted
+    peer.is_gone = True
+    peer.disconnect()
+    await asyncio.wait([runs[0].ended])
+    assert all(isinstance(run.ended.exception(), StoreUnavailable) for run in runs)
     await client.close()
 
 
@@ -135,7 +148,7 @@ async def test_one_of_two_that_follow_a_run_may_leave() -> None:
     client.follow(other)
     await one.accepted
     client.forget(one)
-    peer.notifications = [Outcome("run", "succeeded")]
+    peer.notify(Outcome("run", "succeeded"))
     assert (await other.ended).status == "succeeded"
     assert not one.ended.done()
     await client.close()
@@ -148,28 +161,28 @@ async def test_who_listens_is_not_done_before_it_was_attached() -> None:
     client.follow(one)
     await one.accepted
     client.follow(other)
-    peer.notifications = [Outcome("run", "waiting"), Outcome("run", "succeeded")]
+    peer.notify(Outcome("run", "waiting"), Outcome("run", "succeeded"))
     await one.ended
     await other.accepted
     assert heard == []
     assert not other.ended.done()
-    peer.notifications += [SubscriptionStarted("run", 3), Outcome("run", "succeeded")]
+    peer.notify(SubscriptionStarted("run", 3), Outcome("run", "succeeded"))
     assert (await other.ended).status == "succeeded"
     assert heard == [SubscriptionStarted("run", 3)]
     await client.close()
 
 
-async def test_who_listens_is_attached_anew_by_every_session() -> None:
+async def test_listener_is_attached_again_on_every_channel() -> None:
     peer = FakeCoordinator()
     client, run = client_of(peer), subscription("run", listening=True)
     client.follow(run)
-    peer.notifications = [SubscriptionStarted("run", 3)]
-    await until(lambda: run.is_attached, "it is attached")
-    peer.session, peer.notifications = "two", [Outcome("run", "succeeded")]
+    await run.accepted
+    peer.notify(SubscriptionStarted("run", 3))
+    peer.disconnect()
     await until(lambda: len(peer.submitted) == 2, "it is submitted again")
-    await asyncio.sleep(0.01)
+    peer.notify(Outcome("run", "succeeded"))
     assert not run.ended.done()
-    peer.notifications += [SubscriptionStarted("run", 5), Outcome("run", "succeeded")]
+    peer.notify(SubscriptionStarted("run", 5), Outcome("run", "succeeded"))
     assert (await run.ended).status == "succeeded"
     await client.close()
 
@@ -191,7 +204,7 @@ async def test_a_link_that_had_nothing_to_follow_listens_again() -> None:
         run = subscription(run_id)
         client.follow(run)
         await run.accepted
-        peer.notifications = [*peer.notifications, Outcome(run_id, "succeeded")]
+        peer.notify(Outcome(run_id, "succeeded"))
         assert (await run.ended).status == "succeeded"
     await client.close()
 
@@ -220,7 +233,7 @@ def coordinator_of(cluster: Cluster) -> Coordinator:
 
 async def test_the_results_of_a_cluster_that_is_closed_meanwhile_come_to_an_end() -> None:
     peer, tasks = FakeCoordinator(), [Task("goal", id=name) for name in ("one", "two", "three")]
-    peer.notifications = [Outcome("one", "succeeded")]
+    peer.outcomes = [Outcome("one", "succeeded")]
     for max_concurrency in (3, 2, 1):
         cluster = cluster_of(peer)
         results = aiter(cluster.map(coordinator_of(cluster), tasks, max_concurrency=max_concurrency))

@@ -155,7 +155,7 @@ async def test_a_coordinator_that_dies_around_a_write_loses_nothing(cluster: Loc
     await cluster.check("run")
 
 
-@pytest.mark.parametrize("method", ["submit", "collect", "register"])
+@pytest.mark.parametrize("method", ["submit", "channel", "register"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, method: str, when: str) -> None:
     client = await cluster.client()
@@ -168,7 +168,7 @@ async def test_what_a_client_says_and_hears_may_be_lost(cluster: LocalCluster, m
     await cluster.check("run")
 
 
-@pytest.mark.parametrize("method", ["submit", "collect"])
+@pytest.mark.parametrize("method", ["submit", "channel"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_a_coordinator_may_die_while_it_answers_a_client(cluster: LocalCluster, method: str, when: str) -> None:
     client = await cluster.client()

@@ -157,9 +157,9 @@ async def test_a_client_that_starts_to_listen_during_an_append_misses_nothing(cl
 async def test_a_client_that_starts_to_listen_before_it_has_heard_of_the_end_misses_nothing(cluster: LocalCluster) -> None:
     client = await cluster.client()
     compiled = client.host([quick("a"), quick("b")])
-    heard = cluster.faults.held[COORDINATOR, "collect"] = asyncio.Event()
+    heard = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()
     subscriber = await client.submit(compiled, "run")
-    await until(lambda: cluster.actor(COORDINATOR).subscriptions.waiting, "the end of the run")
+    await until(lambda: cluster.tally.count("b") and not cluster.actor(COORDINATOR).scheduler.runs, "the end of the run")
     listening = await client.submit(compiled, "run", None, listens=True)
     heard.set()
     assert (await client.result(subscriber)).success
@@ -662,15 +662,13 @@ async def test_who_follows_a_run_that_a_draining_coordinator_does_not_have_is_no
 
 
 async def test_a_client_that_vanished_is_forgotten_and_its_runs_continue(start: Start) -> None:
-    now = {"s": 0.0}
-    cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
+    cluster = await start()
     client, gate = await cluster.client("gone"), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
     subscriber = await client.submit(compiled, "run")
-    await client.coordinator_clients[0].close()
     subscriptions = cluster.actor(COORDINATOR).subscriptions
     assert len(subscriptions) == 1
-    now["s"] = 61.0
+    await client.coordinator_clients[0].close()
     await until(lambda: len(subscriptions) == 0, "it is forgotten")
     gate.set()
     while (await cluster.state("run")).finished is None:
@@ -685,20 +683,15 @@ async def test_a_client_that_was_silent_for_too_long_asks_for_its_runs_anew(star
     cluster = await start(timings=replace(QUICK, clock=lambda: now["s"]))
     client, gate = await cluster.client(), asyncio.Event()
     compiled = client.host([gated("a", gate), quick("b")])
+    awake = cluster.faults.held[COORDINATOR, "channel"] = asyncio.Event()  # as if the program had been asleep
     subscriber = await client.submit(compiled, "run", listens=True)
     await until(lambda: cluster.tally.ran, "a")
-    cluster.hung.add((COORDINATOR, "collect"))  # as if the program had been asleep
-    link = client.coordinator_clients[0]
-    assert link._listener is not None
-    await asyncio.sleep(0.25)
     now["s"] = 61.0
     await until(lambda: len(cluster.actor(COORDINATOR).subscriptions) == 0, "it is forgotten")
     gate.set()
     while (await cluster.state("run")).finished is None:
         await asyncio.sleep(0.005)
-    link._listener.cancel()
-    cluster.hung.clear()
-    link._listener = asyncio.create_task(link._listen())
+    awake.set()
     assert (await client.result(subscriber)).success
     positions = [event.position for event in client.events["run"] if event.position >= 0]
     assert positions == sorted(set(positions))
