@@ -36,7 +36,7 @@ _USER_TIMEOUT_MS = 30_000  # TCP closes a connection whose peer has acknowledged
 _QUIET_S = 3.0  # silence after which the peer is pinged; a healthy peer sends something every 2 s
 
 _GONE = "its process is gone"
-_RESULT = tuple[int, Any, str]
+_results = msgspec.msgpack.Decoder(tuple[int, Any, str])
 
 
 class Connection(FrameProtocol):
@@ -135,7 +135,7 @@ class Connection(FrameProtocol):
     def frame_received(self, frame: bytes) -> None:
         self._frames_received += 1
         try:
-            call_id, value, error = decode(frame, _RESULT)
+            call_id, value, error = _results.decode(frame)
         except msgspec.MsgspecError:
             self.abort("a frame is not the result of a call")
             return

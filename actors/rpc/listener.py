@@ -19,7 +19,7 @@ import msgspec
 
 from agentraft_ray.actors.rpc import tcp
 from agentraft_ray.actors.rpc.frames import OPEN_CHANNEL, VERSION, Address, FrameProtocol
-from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.tls import CertificateAuthority, PrivateKey, server_name
 from agentraft_ray.private_files import private_folder
@@ -34,7 +34,7 @@ _MAX_HANDSHAKE_S = 600.0  # however long the loop is blocked
 _MAX_PENDING = 64  # connections that are not authenticated yet
 _ACCEPT_RETRY_S = 1.0
 _LOG_INTERVAL_S = 10.0
-_CALL = tuple[int, str, list[Any]]
+_calls = msgspec.msgpack.Decoder(tuple[int, str, list[Any]])
 
 
 class Listener:
@@ -171,7 +171,7 @@ class _ServerConnection(FrameProtocol):
             self._receiver.message_received(frame)
             return
         try:
-            call_id, method, args = decode(frame, _CALL)
+            call_id, method, args = _calls.decode(frame)
         except msgspec.MsgspecError:
             self.abort("a frame is not a call")
             return

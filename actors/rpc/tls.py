@@ -95,11 +95,12 @@ class CertificateAuthority:
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
         from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
+        from cryptography.x509.oid import ExtendedKeyUsageOID
 
         subject_key, issuer_key = load_pem_public_key(public_key), load_pem_private_key(self.key, None)
         assert isinstance(subject_key, ec.EllipticCurvePublicKey)
         assert isinstance(issuer_key, ec.EllipticCurvePrivateKey)
-        purpose = x509.ExtendedKeyUsageOID.SERVER_AUTH if server else x509.ExtendedKeyUsageOID.CLIENT_AUTH
+        purpose = ExtendedKeyUsageOID.SERVER_AUTH if server else ExtendedKeyUsageOID.CLIENT_AUTH
         builder = (
             x509.CertificateBuilder()
             .subject_name(_name(server or "client"))
