@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import builtins
 import datetime as dt
-import math
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
@@ -438,7 +437,7 @@ def _half_a_digit(written: Decimal) -> Decimal:
 
 
 def _is_number(leaf: Any) -> bool:
-    return isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool) and math.isfinite(leaf)
+    return isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool) and exact(leaf).is_finite()
 
 
 def _first_part(identifier: str) -> str:
