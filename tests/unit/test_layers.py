@@ -309,12 +309,18 @@ def test_third_party_imports_are_declared_in_the_project_file() -> None:
     assert {one.module.split(".")[0] for one in third_party()} - declared == set()
 
 
+def _uses_default_executor(node: ast.AST) -> bool:
+    if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
+        return False
+    return node.func.attr == "to_thread" or (node.func.attr == "run_in_executor" and ast.unparse(node.args[0]) == "None")
+
+
 def test_the_default_executor_is_left_to_user_code() -> None:
     uses = [
         f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of agentraft_ray.blocking"
         for file in source_files()
         for node in ast.walk(tree_of(file))
-        if isinstance(node, ast.Attribute) and node.attr in {"to_thread", "run_in_executor"} and room_of(file) != "testing"
+        if room_of(file) != "testing" and _uses_default_executor(node)
     ]
     assert uses == []
 
