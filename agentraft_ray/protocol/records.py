@@ -303,7 +303,7 @@ class GuardVerdict(_Value, frozen=True):
         outcome: See `RuleVerdict`. After an abstention, a human has "approved" or "refused" the call.
         arguments: The digest of the arguments that the verdict is about.
         hint: The reason why the call did not pass.
-        question: The id of the question that the human answered.
+        question: The id of the question that the human approved. For a refusal, the id of the rule's first question about the call.
     """
 
     rule: str

@@ -112,9 +112,10 @@ class GuardedEffectCall(EffectCall):
         gate, is_shadow = self._gate, self._unchecked.is_shadow
         questions = {rule: self._question_id(rule, restarts) for rule in self._unchecked.rules if not is_shadow}
         for rule, question in questions.items():  # a human's decision stands, even if the rule would now pass
-            if question in gate.refused or (question in gate.asked and await self._ask(question, rule, "") == "no"):
-                gate.refused.add(question)
-                return (GuardVerdict(rule, "refused", self.spec.arguments, REFUSAL_HINT, question),)
+            first = self._question_id(rule, -1)  # a refusal covers every execution
+            if first in gate.refused or (question in gate.asked and await self._ask(question, rule, "") == "no"):
+                gate.refused.add(first)
+                return (GuardVerdict(rule, "refused", self.spec.arguments, REFUSAL_HINT, first),)
         approved = {rule: question for rule, question in questions.items() if question in gate.asked}
         verdicts: list[RuleVerdict] = await self.bridge.call(self._run_rules, None)
         if not is_shadow and not any(verdict.blocks for verdict in verdicts):

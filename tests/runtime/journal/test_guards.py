@@ -242,6 +242,14 @@ async def test_refusal_stands_after_a_rejection() -> None:
     assert (await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), "no")).output == REFUSED
 
 
+async def test_refusal_of_a_second_execution_stands() -> None:
+    shop = Shop()
+    shop.errors = [ConnectionResetError()]
+    shop.add_judge(UNSURE)
+    result = await run_with_answers(coordinator_for(shop.step(80, 80)), "yes", "no", "no")  # allow it; it has not happened; refuse it
+    assert (result.output, shop.paid) == ([REFUSED, REFUSED], [])
+
+
 async def test_verifier_outage_waits_and_never_passes() -> None:
     shop = Shop()
     down = VerificationResult.fault("Overloaded.", failure=VerifierFault(FaultKind.OVERLOADED))

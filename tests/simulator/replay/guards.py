@@ -87,7 +87,7 @@ class Verdicts:
         if check is None or (verdict := self._latest.get((run, check.tool))) is None:
             return
         verdict.is_recorded |= record.stage == "began" and [one.arguments for one in check.verdicts] == [record.arguments]
-        if check.is_blocked and check.objections[0].question and not verdict.is_used and not self._world.services.has_run(run, check.tool):
+        if check.is_blocked and check.objections[0].question:
             self._refused.add((run, check.tool))
             self._world.seen["verdict refused"] += 1
 

@@ -7,7 +7,7 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-__all__ = ["THEMES", "Block", "Faults", "Node", "Theme", "draw_program"]
+__all__ = ["GUARD_THEME", "THEMES", "Block", "Faults", "Node", "Theme", "draw_program"]
 
 _MAX_DEPTH = 3
 _EFFECTS = 6  # names repeat, so some effects are requested twice
@@ -65,6 +65,8 @@ THEMES = (
     Theme(("nested", "group", "race"), ("outage", "invalid_key", "error", "crash")),
     Theme(("timeout", "group", "race", "question", "effect"), ("crash", "timeout", "ambiguous_failure", "error")),
 )
+
+GUARD_THEME = Theme(("effect", "group", "race", "timeout"), ("outage", "ambiguous_failure", "rejection", "timeout", "crash"))
 
 
 def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:

@@ -87,10 +87,6 @@ class Services:
         self._connect(step, ("guard", name))
         await self._take_time(step)
 
-    def has_run(self, run: str, name: str) -> bool:
-        """Return True if an effect has sent a request."""
-        return (run, name) in self._effects
-
     async def perform(self, step: Interpreter, name: str, idempotency_key: str | None = None) -> str:
         """Perform an effect."""
         world, run = self.world, step.ctx.run_id

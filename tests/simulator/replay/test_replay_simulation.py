@@ -21,6 +21,11 @@ SEEDS = range(1_000)
 
 # These seeds are tried first. A seed that is out of date only costs time; `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
+    "unavailable_rule_passes": 25,
+    "guard_overtakes_an_abandoned_effect": 95,
+    "guards_run_in_parallel": 105,
+    "refusal_forgotten_in_a_retry": 305,
+    "verdict_outlives_a_wait": 445,
     "rewind_splits_a_turn": 43,
     "approved_call_is_no_effect": 57,
     "overtaken_outcome_keeps_its_position": 59,

@@ -28,7 +28,7 @@ from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.replay.guards import Verdicts
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
-from tests.simulator.replay.programs import THEMES, Faults, draw_program
+from tests.simulator.replay.programs import GUARD_THEME, THEMES, Faults, draw_program
 from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
 from tests.simulator.tally import Violation
 
@@ -51,7 +51,7 @@ class World:
         self.rng = rng = Random(f"replay {seed}")
         self.clock = Clock()
         self.seen: Counter[str] = Counter()
-        theme = THEMES[seed % len(THEMES)]
+        theme = GUARD_THEME if seed % (2 * _GUARDED_SEEDS) == _GUARDED_SEEDS else THEMES[seed % len(THEMES)]
         self.program = draw_program(rng, theme)
         self.child_program = draw_program(rng, theme, is_child=True)
         self.reads_hint = rng.random() < 0.5
