@@ -241,7 +241,7 @@ class Guard:
         if isinstance(rule, Verifier):
             self._verifiers.setdefault(info.name, []).append(_VerifierRule(rule, self._unique(info.name, name or rule.name)))
         elif callable(rule) and not inspect.isclass(rule):
-            precondition = _Precondition(rule, self._unique(info.name, name or getattr(rule, "__name__", type(rule).__name__)))
+            precondition = _Precondition(rule, self._unique(info.name, name or name_of(rule) or type(rule).__name__))
             _check_parameters(precondition, info)
             self._preconditions.setdefault(info.name, []).append(precondition)
         else:
