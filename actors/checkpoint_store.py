@@ -8,7 +8,6 @@ Coordinators write to logs themselves, so a run does not wait for this actor. It
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import random
 import socket
 import threading
@@ -30,7 +29,7 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.identity import check_run_id
-from agentraft_ray.limits import Limits
+from agentraft_ray.limits import Limits, changed_limits
 
 __all__ = [
     "DRAINING",
@@ -233,11 +232,7 @@ class StoreSpec(msgspec.Struct, frozen=True):
 
 def plain_limits(limits: Limits | None) -> dict[str, int | float] | None:
     """Limits as plain data: what differs from the defaults."""
-    if limits is None:
-        return None
-    usual = Limits()
-    pairs = ((one.name, getattr(limits, one.name)) for one in dataclasses.fields(limits))
-    return {name: value for name, value in pairs if value != getattr(usual, name)}
+    return None if limits is None else changed_limits(limits)
 
 
 def limits_of(spec: StoreSpec) -> Limits:
@@ -323,7 +318,7 @@ class ClusterStore(RedisCheckpointStore):
         return outcome.value
 
     async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data, self.limits.max_document_bytes)
+        check_document(name, data)
         await self._outcome("put_document", name, data)
 
     async def delete_run(self, run_id: str) -> int:

@@ -163,7 +163,6 @@ class CoordinatorActor(ControlledActor):
             self.owner,
             lambda _: self.executor,
             self.pipelines.find,
-            spec.limits,
             persistent=True,
             max_runs=spec.max_runs,
             capacity_wait_s=self.timings.room_wait_s,

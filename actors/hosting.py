@@ -82,7 +82,7 @@ class LoggedRuns:
         *,
         max_runs: int = 64,
         max_bytes: int = 64 * 1024 * 1024,
-        max_outputs_bytes: int = 1024 * 1024,
+        max_outputs_bytes: int | None = None,
         max_age_s: float = 300.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:

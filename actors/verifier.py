@@ -284,4 +284,4 @@ def _input(
 
 
 def _checked(compiled: CompiledPipeline, result: object) -> VerificationResult:
-    return checked_verdict(result, compiled.verifier.name, compiled.limits)
+    return checked_verdict(result, compiled.verifier.name)

@@ -127,7 +127,6 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
     store: bytes | None = None
     slots: int | None = None
-    max_payload_bytes: int = 8 * 1024 * 1024
     encryption_key: bytes | None = None
     ends_after_s: float | None = None
     asks: bool = False
@@ -183,9 +182,8 @@ class WorkerActor(RequestActor):
         self._wrap = chosen.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
         self._coordinators: dict[str, Peer] = {}
-        self._max_payload_bytes = chosen.max_payload_bytes
         self._child_definitions = ChildDefinitions()
-        self._runners: dict[bytes, StepRunner] = {}  # by definition, because each has its own `max_step_threads`
+        self._runners: dict[bytes, StepRunner] = {}  # by definition, because each has its own limits
         self._ends_after_s = chosen.ends_after_s
         self._leave = leave
         self._lent = LentSlots(self._jobs, self._runner_of)
@@ -220,7 +218,7 @@ class WorkerActor(RequestActor):
                 if identity in self._definitions or other.threads.active or other.threads.overdue
             }
             threads = StepThreads(compiled.limits.max_step_threads)
-            runner = self._runners[compiled.identity] = StepRunner(threads, self._max_payload_bytes, self._child_definitions)
+            runner = self._runners[compiled.identity] = StepRunner(threads, compiled.limits.max_payload_bytes, self._child_definitions)
         return runner
 
     def _overdue_threads(self) -> int:

@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypedDict
 
 from agentraft_ray.breaker import CircuitBreaker
 from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
@@ -21,7 +21,17 @@ from agentraft_ray.client.local import LocalConnection
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price
+from agentraft_ray.limits import (
+    DEPLOYMENT_LIMITS,
+    Budget,
+    FreshCalibration,
+    Limits,
+    OnBreakerOpen,
+    OnUndecided,
+    Price,
+    changed_limits,
+    policy_of,
+)
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.providers.connections import guard_process
 from agentraft_ray.runtime.child_runs import ChildRuns
@@ -40,7 +50,7 @@ from agentraft_ray.verifier.prices import checked_prices
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
 
-__all__ = ["ClusterPort", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
+__all__ = ["ClusterPort", "PolicyOptions", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
 
 _log = logging.getLogger("agentraft_ray")
 _warned: set[str] = set()
@@ -63,6 +73,29 @@ class ClusterPort(Protocol):
         self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, on_event: EventHook | None
     ) -> Coordinator:
         """A coordinator whose runs execute there; pipelines named by import path keep that name."""
+
+
+class PolicyOptions(TypedDict, total=False):
+    """The keyword arguments of `wrap` that `Cluster.map` and `Cluster.submit` accept."""
+
+    verifier: Verifier | str | None
+    max_retries: int
+    failure_threshold: int
+    cooldown_seconds: float
+    rollback_on_failure: bool
+    config: AgentRaftConfig | None
+    on_breaker_open: OnBreakerOpen
+    outage_timeout_s: float
+    budget: Budget | None
+    prices: Mapping[str, Price] | None
+    require_model: bool
+    require_calibration: FreshCalibration | None
+    max_rollback_depth: int
+    rollback_on_exhaustion: bool
+    keep_rejected: bool
+    on_undecided: OnUndecided | None
+    redact: Redact | str | None
+    limits: Limits | None
 
 
 def wrap(
@@ -92,46 +125,52 @@ def wrap(
     limits: Limits | None = None,
     cluster: ClusterPort | None = None,
 ) -> Coordinator:
-    """Put the reliability layer under a pipeline.
+    """Return a coordinator that runs a pipeline and verifies every output before it is committed.
+
+    `store`, `durability`, `encryption_key` and `cluster` select the deployment. The other settings are the pipeline's policy, which has
+    the same effect in one process and on a cluster.
 
     Args:
-        pipeline: a Pipeline, or the import path of one, ``"package.module:attribute"``.
-        verifier: judges every output; may be an import path as well. Default: rules, then the LLM found in the environment,
-            else rules only.
-        store: a store, "memory", "embedded" (a real server of our own, in `.agentraft`), or a server's URL. Default: `REDIS_URL`
-            if it is set, else memory.
-        max_retries: retries per step (default 2, advised at most 3); `Step(max_retries=)` wins.
-        failure_threshold: rejections in a row, from at least 3 runs, that open a step's breaker (default 5).
-        cooldown_seconds: how long it stays open (default 30).
-        rollback_on_failure: go back to a checkpoint before a retry, through several steps where a verdict blames an earlier one.
-        on_event: called with every `Event`; may be async.
-        config: all of that in one value; a keyword given as well wins over its field.
-        durability: "fsync" (default of durable stores), "replicated(n)", "memory" or "trust-server".
-        on_breaker_open: what a run does at a breaker that rejected outputs have opened: "park" until it closes (default), or "fail".
-        outage_timeout_s: how long a run waits by itself for a service that is away, of a step or of a judge. After that it is parked, and
-            `resume` tries it again. One that has never answered is waited for at most a minute: its address may be wrong.
-        budget: limits of one run over all its attempts, crashes and resumes.
-        prices: prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
+        pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
+        verifier: The verifier for every output, or its import path. The default applies rules, and then the model that the environment
+            configures, if any.
+        store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`), a `Path` for that data, or the URL of
+            a Redis or Valkey server. Defaults to `REDIS_URL` if it is set, and otherwise to "memory".
+        max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)` overrides it.
+        failure_threshold: The number of consecutive rejections, from at least three runs, that opens a step's breaker. Defaults to 5.
+        cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
+        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier step that a verdict blames.
+        on_event: A sync or async function that receives every `Event`.
+        config: An `AgentRaftConfig`. Keyword arguments override its fields.
+        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or "trust-server".
+        on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails ("fail").
+        outage_timeout_s: How long to keep retrying when a service used by a step or verifier is unavailable, in seconds. The run then
+            waits for `resume`. A service that has never responded is retried for at most a minute, because its address may be wrong.
+        budget: The limits on one run's attempts, tokens, cost and time, across crashes and resumes.
+        prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
             prices for agents, verifiers and child runs. A name also matches its dated versions. Changing prices does not change the
             pipeline's fingerprint.
-        require_model: refuse (InvalidConfig) to judge HIGH steps by rules alone, instead of warning once.
-        require_calibration: refuse to judge HIGH steps by models without a calibration like this: InvalidConfig here, and no verdict
-            (the run waits) where one becomes too old during a run.
-        max_rollback_depth: how many steps back a verdict may send the run; 0 = never.
-        rollback_on_exhaustion: let a step out of retries go back to the step before it, if that is rejected when it is judged again.
-        keep_rejected: keep rejected outputs beside the log, as long as the run itself, so that a verifier can learn from them
-            (``agentraft verifier logs``). Without it the log has their digest alone.
-        on_undecided: what becomes of an output that verifiers cannot settle, because they abstain, or because the step insists on what they
-            reject: "ask" a person (default), or "fail" at once; approving it later resumes the run.
-        encryption_key: 32 bytes (or base64); records and blobs are then encrypted with AES-GCM.
+        require_model: Whether to raise an error instead of a warning if only rules would verify a HIGH step.
+        require_calibration: The calibration that a model must have to verify HIGH steps. If it expires during a run, the run waits.
+        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to earlier steps.
+        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step verified again, and rolled back if
+            that step is rejected.
+        keep_rejected: Whether to store rejected outputs for as long as their run, for ``agentraft verifier logs``. Otherwise the log
+            holds only their digests.
+        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when verifiers abstain or a step repeats a
+            rejected output. Approving the output later resumes the run in both cases.
+        encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are encrypted (AES-GCM).
         redact: A function `(name, arguments) -> arguments`, or its import path, that masks the arguments of a call before they are
             recorded. The call itself receives the real arguments. If the function raises, all arguments of that call are masked.
-        limits: every bound that can be changed; without them and `config`, AGENTRAFT_RETENTION_S says for how many seconds finished
-            runs stay in the store (7 days).
-        cluster: run there (an `agentraft_ray.cluster.Cluster`) instead of in this process; it has its own store and key.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` replaces the default of `retention_s`.
+        cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has its own store and key.
+
+    Returns:
+        The coordinator. It connects to its store on first use.
 
     Raises:
-        InvalidConfig: settings that cannot be, or contradict each other. VerifierUnavailable: a forced provider is missing.
+        InvalidConfig: A setting is invalid, or cannot take effect in this deployment.
+        VerifierUnavailable: The provider that the environment selects is not installed.
 
     >>> from agentraft_ray import Pipeline, Step, Task
     >>> coordinator = wrap(Pipeline([Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")]), store="memory")
@@ -142,6 +181,10 @@ def wrap(
     judge = import_object(verifier) if isinstance(verifier, str) else verifier
     _check_kinds(found, judge, on_event, config)
     given = config or AgentRaftConfig()
+    store = given.store if store is None else store
+    limits = given.limits if limits is None else limits
+    if not isinstance(limits, Limits):
+        raise InvalidConfig(f"limits must be a Limits object, got {type(limits).__name__}. Use limits=Limits(...).")
     settings = RunSettings(
         retry=given.retry if max_retries is _UNSET else replace(given.retry, max_retries=max_retries),
         failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
@@ -154,7 +197,7 @@ def wrap(
         require_calibration=require_calibration,
         max_rollback_depth=max_rollback_depth,
         rollback_on_exhaustion=rollback_on_exhaustion,
-        limits=limits or given.limits,
+        limits=policy_of(limits),
         keep_rejected=keep_rejected,
         on_undecided=on_undecided,
         prices=checked_prices(prices),
@@ -162,19 +205,22 @@ def wrap(
     )
     hook = on_event or given.on_event
     if cluster is not None:
-        _refuse_on_cluster(store=store or given.store, durability=durability, encryption_key=encryption_key, breaker=given.breaker)
+        _refuse_on_cluster(store=store, durability=durability, encryption_key=encryption_key, breaker=given.breaker)
+        _reject_deployment_limits(limits)
         return cluster.coordinator(pipeline, given.verifier if verifier is None else verifier, settings, hook)
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
     compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
     _tell_missing(compiled.own_verifiers)
     cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
-    store_limits = settings.limits if limits is not None or config is not None else _with_retention(settings.limits)
-    run_store, mirror = _open_store(store if store is not None else given.store, durability, store_limits)
-    owns_store = not isinstance(store if store is not None else given.store, RunStore)
+    limits = _limits_with_store(limits, store) if isinstance(store, RunStore) else _with_retention(limits)
+    run_store, mirror = _open_store(store, durability, limits)
+    owns_store = not isinstance(store, RunStore)
     recorder = None
     if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
         recorder = DefinitionRecorder(pipeline, given.verifier if verifier is None else verifier, settings, compiled.plan)
-    return coordinator_of(compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, recorder=recorder)
+    return coordinator_of(
+        compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, lease_ttl_s=limits.lease_ttl_s, recorder=recorder
+    )
 
 
 def coordinator_of(
@@ -185,34 +231,35 @@ def coordinator_of(
     *,
     mirror: Mirror | None = None,
     owns_store: bool = False,
+    lease_ttl_s: float = Limits.lease_ttl_s,
     recorder: DefinitionRecorder | None = None,
 ) -> Coordinator:
     """A coordinator in this process for a pipeline that was put together already; `owns_store`: it closes the store with itself.
 
     Raises InvalidConfig for one with steps that need processes of their own.
     """
-    client = Client(store, cipher, compiled.limits)
-    make_pipeline = pipeline_factory(compiled, store, cipher, on_event)
+    client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
+    make_pipeline = pipeline_factory(compiled, client, on_event)
     connection = LocalConnection(compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder)
     return Coordinator(compiled, client, connection, on_event)
 
 
-def pipeline_factory(
-    compiled: CompiledPipeline, store: RunStore, cipher: Cipher, on_event: EventHook | None
-) -> Callable[[], LocalPipeline]:
+def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: EventHook | None) -> Callable[[], LocalPipeline]:
     """Return a function that prepares a pipeline for execution on the running event loop. All its results share their breakers.
 
     Raises:
         InvalidConfig: A step needs a process of its own.
     """
     _check_placement(compiled.pipeline)
+    store, cipher = client.store, client.logs.cipher
     if isinstance(store, LoggedCheckpointStore):
         store.own_cipher = cipher
     breakers = LocalBreakers(compiled.policy, compiled.plain)
 
     def child(pipeline: Pipeline) -> Coordinator:
         """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
-        return coordinator_of(compile_pipeline(pipeline, compiled.verifier, compiled.child_settings), store, cipher, on_event)
+        inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
+        return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
 
     def make_pipeline() -> LocalPipeline:
         guard_process(ProcessGuard())
@@ -255,6 +302,34 @@ def _refuse_on_cluster(**given: object) -> None:
         )
 
 
+def _reject_deployment_limits(limits: Limits) -> None:
+    for name, value in changed_limits(limits).items():
+        if name in DEPLOYMENT_LIMITS:
+            raise InvalidConfig(
+                f"Limits.{name} must be left unset with cluster=, got {value!r}. All pipelines of a cluster share its store: "
+                f"use Cluster.launch({name}=...)."
+            )
+
+
+def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
+    """Return the limits for a store that the caller created. The lease may be set on either side.
+
+    Raises:
+        InvalidConfig: A field is set only on the side that does not apply it.
+    """
+    of_store: Limits = getattr(store, "limits", Limits())
+    for name, value in changed_limits(limits).items():
+        if name in DEPLOYMENT_LIMITS and name != "lease_ttl_s" and value != getattr(of_store, name):
+            raise InvalidConfig(
+                f"Limits.{name} must match the store object ({getattr(of_store, name)!r}), got {value!r}. "
+                "Pass the limits to the store's constructor."
+            )
+    for name, value in changed_limits(of_store).items():
+        if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
+            raise InvalidConfig(f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, which does not use it.")
+    return limits if "lease_ttl_s" in changed_limits(limits) else replace(limits, lease_ttl_s=of_store.lease_ttl_s)
+
+
 def _check_kinds(pipeline: object, verifier: object, on_event: object, config: object) -> None:
     if not isinstance(pipeline, Pipeline):
         raise InvalidConfig(f"wrap takes a Pipeline, not {type(pipeline).__name__}; write wrap(Pipeline([...]))")
@@ -290,12 +365,12 @@ def _check_placement(pipeline: Pipeline) -> None:
 
 
 def _with_retention(limits: Limits) -> Limits:
-    """These limits with the retention that the environment names, as commands and clusters have it."""
+    """Apply AGENTRAFT_RETENTION_S, unless the limits set the retention."""
     text = os.environ.get("AGENTRAFT_RETENTION_S")
-    if not text:
+    if not text or "retention_s" in changed_limits(limits):
         return limits
     if not text.isdecimal() or int(text) < 1:
-        raise InvalidConfig(f"AGENTRAFT_RETENTION_S={text!r} is no number of seconds; finished runs stay for so long, 604800 by default")
+        raise InvalidConfig(f"AGENTRAFT_RETENTION_S must be a positive integer (seconds), got {text!r}.")
     return replace(limits, retention_s=int(text))
 
 
@@ -312,7 +387,7 @@ def _open_store(store: CheckpointStore | str | Path | None, durability: str | No
                 f"durability={durability!r} was asked for, but {type(store).__name__} is a checkpoint store of your own: it mirrors a log "
                 "that lies in memory. Pass store='embedded' or a server's URL for a durable log"
             )
-        return InMemoryCheckpointStore(limits=limits), Mirror(store, limits.mirror_wait_s)
+        return InMemoryCheckpointStore(limits=limits), Mirror(store)
     if str(store) == "memory":
         if durability not in {None, "memory"}:
             raise InvalidConfig(f"durability={durability!r} needs a durable store: store='embedded' or a server's URL")

@@ -1,10 +1,10 @@
-"""Limits: the name, default and reason of every bound. Values and their validation only."""
+"""The limits, budgets and prices that users can set, with their validation. Internal limits are constants next to their code."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Container
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Literal
 
 from agentraft_ray.errors import InvalidConfig
@@ -79,47 +79,83 @@ class FreshCalibration:
             raise InvalidConfig(f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}")
 
 
-@dataclass(frozen=True)
-class Limits:
-    """Every bound in the system, with its unit last."""
+DEPLOYMENT_LIMITS = ("retention_s", "idempotency_ttl_s", "store_wait_s", "lease_ttl_s")
+"""The fields of `Limits` that configure a store. They are not part of a pipeline's definition."""
 
-    max_inline_bytes: int = 64 * 1024  # an output over this goes to a blob, its digest to the record
-    max_payload_bytes: int = 8 * 1024 * 1024  # an output over this is refused: one big value stalls a Redis server for all
-    max_batch_runs: int = 256  # runs in one group commit: while the server works on one, the runs of the last work on their next steps
-    max_queued_appends: int = 10_000  # appends that wait for a group commit; further ones wait for room
-    max_batch_bytes: int = 4 * 1024 * 1024  # bytes in one group commit
-    max_worker_losses: int = 3  # free re-dispatches of an attempt, then a lost worker counts as a failure of the step
-    max_claims: int = 3  # claims of a run without progress, then it is parked as poisoned
-    max_verifier_faults: int = 3  # faults in a row about one output, then the run is parked
-    max_rollbacks: int = 8  # deep rollbacks in one run
-    max_hint_chars: int = 2_000  # of a verdict's hint and of its reasoning
-    max_evidence: int = 16
-    max_evidence_chars: int = 500
-    max_cached_verdicts: int = 4_096  # that one `CachedVerifier` remembers in one process; the one used longest ago goes first
-    max_cached_history: int = 256  # earlier outputs, all of which are read for the key; a verdict about more is not remembered
-    max_inbox: int = 1_000
-    verifier_retry_delay_s: float = 0.5
+MAX_RETENTION_S = 100 * 366 * 24 * 3600  # Redis rejects expiry times that are far longer
+_MAX_PAYLOAD_BYTES = 512 * 1024 * 1024  # the largest string that Redis stores
+
+
+@dataclass(frozen=True, kw_only=True)
+class Limits:
+    """Limits on the runs of a pipeline, given as `wrap(limits=)`. All times are in seconds.
+
+    The policy fields belong to the pipeline, and have the same effect in one process and on a cluster.
+
+    The last four fields configure the deployment. They apply to a store that `wrap` opens, or to the store whose constructor receives
+    them. On a cluster, pass them to `Cluster.launch` instead. `wrap` rejects a value that it cannot apply.
+
+    Attributes:
+        max_payload_bytes: The maximum encoded size of a task's inputs, a step's output, a call's result or a question.
+        max_step_calls: The maximum number of recorded calls in one attempt.
+        max_step_blocks: The maximum number of blocked or denied calls over all attempts of a step. One more fails the step.
+        max_step_threads: The maximum number of concurrent sync steps of the pipeline in each process or worker.
+        max_rollbacks: The maximum number of rollbacks to an earlier step in one run.
+        max_worker_losses: How often an attempt may lose its worker before the loss counts as an error of the step.
+        max_claims: How often a run may be taken over without progress before it waits for an operator.
+        max_verifier_faults: The number of consecutive verifier failures on one output after which the run waits.
+        verifier_timeout_s: The time limit for one verdict.
+        verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each further failure.
+        verifier_wait_s: The longest pause requested by a verifier that `run` waits through. It returns a waiting result for longer ones.
+        verifier_park_retry_s: The interval at which a submitted run that waits for a verifier calls it again.
+        outage_retry_s: How long a call retries an unavailable service in place before its step is suspended.
+        replay_idle_s: How long a replay waits for the step to request the next recorded call before skipping it.
+        retention_s: How long finished runs stay in the store.
+        idempotency_ttl_s: How long the id of a finished run stays reserved. It is never shorter than the retention.
+        store_wait_s: How long to keep retrying when the store is unavailable.
+        lease_ttl_s: How long after a coordinator's last heartbeat another coordinator may take over its runs.
+
+    Raises:
+        InvalidConfig: A value is out of range.
+    """
+
+    max_payload_bytes: int = 8 * 1024 * 1024
+    max_step_calls: int = 10_000
+    max_step_blocks: int = 10
+    max_step_threads: int = 4_096
+    max_rollbacks: int = 8
+    max_worker_losses: int = 3
+    max_claims: int = 3
+    max_verifier_faults: int = 3
     verifier_timeout_s: float = 120.0
-    verifier_hold_s: float = 5.0  # a verifier that asks for a pause shorter than this is waited for without a record in the log
-    verifier_wait_s: float = 120.0  # `run` waits for a verifier that names a time up to this; one that takes longer gives it back
-    verifier_park_retry_s: float = 30.0  # a submitted run that waits for a verifier asks it again after this
-    store_wait_s: float = 30.0  # how long a run waits for a store that does not answer
+    verifier_retry_delay_s: float = 0.5
+    verifier_wait_s: float = 120.0
+    verifier_park_retry_s: float = 30.0
+    outage_retry_s: float = 60.0
+    replay_idle_s: float = 2.0
+
+    retention_s: int = 7 * 24 * 3600
+    idempotency_ttl_s: int = 30 * 24 * 3600
+    store_wait_s: float = 30.0
     lease_ttl_s: float = 10.0
-    lease_revoked_s: float = 24 * 3600  # how long an owner that was declared dead cannot renew its lease; an hour at least
-    max_document_bytes: int = 1024 * 1024  # of one named document: a breaker's snapshot, a pipeline's definition
-    drain_s: float = 5.0  # how long a cancelled run may take to record its end
-    inbox_poll_s: float = 0.25
-    retention_s: int = 7 * 24 * 3600  # finished runs stay this long
-    idempotency_ttl_s: int = 30 * 24 * 3600  # their tombstones stay this long
-    max_result_steps: int = 10_000  # a result holds the steps of a pipeline up to this length, beyond it reads them from the log
-    max_step_calls: int = 10_000  # calls that one attempt at a step may make through its context: each is a record of the log
-    max_step_blocks: int = 10  # blocked or refused calls of one step, over all its attempts; the next one fails the step
-    replay_idle_s: float = 2.0  # how long a replay waits for the step to request the next recorded call before skipping it
-    outage_retry_s: float = 60.0  # how long a call retries an unavailable service in place before its step is suspended
-    max_step_threads: int = 4_096  # concurrent sync steps of a pipeline in each process or worker; a hanging step keeps its slot
-    max_remembered_runs: int = 10_000  # unfinished runs of which a coordinator knows how far their logs had come
-    mirror_wait_s: float = 5.0  # how long a user's own checkpoint store may take to follow one append
-    max_cached_outputs_bytes: int = 1024 * 1024  # outputs of one run kept in memory; older ones are read from the store
+
+    def __post_init__(self) -> None:
+        counts = ("max_step_blocks", "max_rollbacks", "max_worker_losses")
+        _check_numbers(self, may_be_zero={*counts, "verifier_retry_delay_s", "verifier_wait_s", "outage_retry_s"})
+        ceilings = {"max_payload_bytes": _MAX_PAYLOAD_BYTES, "retention_s": MAX_RETENTION_S, "idempotency_ttl_s": MAX_RETENTION_S}
+        for name, ceiling in ceilings.items():
+            if getattr(self, name) > ceiling:
+                raise InvalidConfig(f"Limits.{name} must be at most {ceiling:,}, got {getattr(self, name):,}.")
+
+
+def changed_limits(limits: Limits) -> dict[str, int | float]:
+    """Return the fields that differ from their defaults."""
+    return {field.name: value for field in fields(limits) if (value := getattr(limits, field.name)) != field.default}
+
+
+def policy_of(limits: Limits) -> Limits:
+    """Return the limits with their deployment fields reset to the defaults."""
+    return replace(limits, **{name: getattr(Limits, name) for name in DEPLOYMENT_LIMITS})
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from dataclasses import replace as dataclass_replace
 from enum import Enum
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypeVar, TypeVarTuple, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.identity import idempotency_key
@@ -772,11 +772,32 @@ class Step:
         return await output if inspect.isawaitable(output) else output
 
 
+class StepOptions(TypedDict, total=False):
+    """The optional fields of `Step`, as keyword arguments of `@step`."""
+
+    goal: str | None
+    criticality: Criticality
+    max_retries: int | None
+    after: Sequence[str] | str | None
+    timeout_s: float | None
+    max_errors: int | None
+    needs_approval: bool | Callable[[Any], Any]
+    approve_before: bool
+    vote: Vote | None
+    version: str
+    isolate: Literal["process"] | None
+    num_cpus: float | None
+    num_gpus: float | None
+    resources: Mapping[str, float] | None
+    verifier: AnyVerifier | None
+    may_be_empty: bool
+
+
 @overload
-def step(name: AnyStepFunction) -> Step: ...
+def step(name: AnyStepFunction, **options: Unpack[StepOptions]) -> Step: ...
 @overload
-def step(name: str | None = None, **options: Any) -> Callable[[AnyStepFunction], Step]: ...
-def step(name: Any = None, **options: Any) -> Any:
+def step(name: str | None = None, **options: Unpack[StepOptions]) -> Callable[[AnyStepFunction], Step]: ...
+def step(name: Any = None, **options: Unpack[StepOptions]) -> Any:
     """Make a `Step` of a function: ``@step``, ``@step()`` or ``@step("name", goal=..., criticality=...)``.
 
     >>> @step(goal="Say hello")
@@ -785,7 +806,7 @@ def step(name: Any = None, **options: Any) -> Any:
     ('greet', 'Say hello')
     """
     if callable(name):
-        return Step(_name_of(name), name)
+        return Step(_name_of(name), name, **options)
     return lambda fn: Step(name or _name_of(fn), fn, **options)
 
 

@@ -32,6 +32,8 @@ __all__ = [
     "steps_of",
 ]
 
+_MAX_RESULT_STEPS = 10_000  # the result of a longer pipeline reads its steps from the log
+
 
 RunStatusName = Literal["succeeded", "failed", "cancelled", "waiting", "running"]
 
@@ -249,10 +251,9 @@ class ReadableOutputs(Protocol):
 
 
 class Commits:
-    """The verdict and cost of every present commit of a run, gathered record by record; nothing for runs of over `max_steps`."""
+    """The verdict and cost of every present commit of a run, gathered record by record; nothing for very long runs."""
 
-    def __init__(self, max_steps: int) -> None:
-        self._max_steps = max_steps
+    def __init__(self) -> None:
         self._by_step: dict[int, tuple[Certificate, Cost]] | None = {}
 
     def note(self, record: Record) -> None:
@@ -269,7 +270,7 @@ class Commits:
 
     def expect(self, steps: int) -> None:
         """Say how long the run is, where its admission is not read from the log."""
-        if steps > self._max_steps:
+        if steps > _MAX_RESULT_STEPS:
             self._by_step = None
 
     @property

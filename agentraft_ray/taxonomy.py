@@ -27,6 +27,9 @@ __all__ = [
     "hint_for",
 ]
 
+MAX_HINT_CHARS = 2_000  # of a verdict's hint, and of its reasoning
+MAX_EVIDENCE = 16  # items in a verdict's evidence
+
 
 class ErrorType(str, Enum):
     """Why an output was judged bad. Values equal names. NONE means that nothing is wrong."""

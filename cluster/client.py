@@ -414,8 +414,8 @@ class Subscriber:
 
     def _steps(self) -> Sequence[StepRun]:
         """How each step went, read from the log; blocks."""
-        state, limits = RunState(self.run_id), self._compiled.limits
-        commits = Commits(limits.max_result_steps)
+        state = RunState(self.run_id)
+        commits = Commits()
         while True:
             batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
             for stored in batch:
@@ -424,9 +424,7 @@ class Subscriber:
                 commits.note(record)
             if len(batch) < _READ_RECORDS_MAX:
                 break
-        outputs = RunOutputs(
-            state, types_in_log(state, self._compiled.output_types), self._store, self._cipher, limits.max_cached_outputs_bytes
-        )
+        outputs = RunOutputs(state, types_in_log(state, self._compiled.output_types), self._store, self._cipher)
         return steps_of(state, outputs, commits)
 
 

@@ -8,13 +8,13 @@ import os
 import threading
 from collections.abc import AsyncIterable, Callable, Iterable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, Unpack
 
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.api import wrap
+from agentraft_ray.api import PolicyOptions, wrap
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.client.client import Client
 from agentraft_ray.client.coordinator import BlockingRunHandle, Coordinator
@@ -24,7 +24,7 @@ from agentraft_ray.cluster.connection import ClusterConnection
 from agentraft_ray.cluster.deployment import Deployment, NameTaken, coordinator_settings
 from agentraft_ray.cluster.progress import Progress
 from agentraft_ray.cluster.results import Results
-from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.cluster.settings import ClusterOptions, settings_of
 from agentraft_ray.cluster.stores import store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Task
@@ -63,7 +63,7 @@ class Cluster(ClusterClient):
     # --- start and end ---------------------------------------------------------------------------------------------------------
 
     @classmethod
-    def launch(cls, *, address: str | None = None, **settings: Any) -> Self:
+    def launch(cls, *, address: str | None = None, **settings: Unpack[ClusterOptions]) -> Self:
         """Start a deployment: on the Ray cluster at `address`, on the one that this process or RAY_ADDRESS names, else on a Ray
         that is started here. With the default store everything is on this machine.
 
@@ -72,6 +72,10 @@ class Cluster(ClusterClient):
         """
         chosen = settings_of(**settings)
         names.check_deployment(chosen.name)
+        if settings.get("directory") is not None and "store" in settings and chosen.store != "embedded":
+            raise InvalidConfig(
+                f"directory must be omitted with a store URL, got {str(chosen.directory)!r}. Only store='embedded' uses it."
+            )
         if chosen.telemetry:
             import_object(chosen.telemetry)  # here, where a wrong path is the caller's mistake
         store_of(chosen)  # a wrong URL or key is refused before Ray starts, which takes seconds
@@ -114,8 +118,8 @@ class Cluster(ClusterClient):
         return cluster
 
     @classmethod
-    def auto(cls, **settings: Any) -> Self:
-        """Join the deployment of this name where there is one, as on the cluster that RAY_ADDRESS names in a job; else launch it."""
+    def auto(cls, **settings: Unpack[ClusterOptions]) -> Self:
+        """Join the deployment with this name if it is running, and launch it otherwise. A running deployment keeps its own settings."""
         name = settings_of(**settings).name
         owns_ray = ray_session.join_named()
         try:
@@ -128,7 +132,7 @@ class Cluster(ClusterClient):
         return cluster
 
     @classmethod
-    def _launch_or_join(cls, name: str, settings: dict[str, Any]) -> Self:
+    def _launch_or_join(cls, name: str, settings: ClusterOptions) -> Self:
         try:
             return cls.launch(**settings)
         except InvalidConfig:
@@ -203,7 +207,7 @@ class Cluster(ClusterClient):
         return self._coordinator(compiled, on_event)
 
     def _coordinator(self, compiled: CompiledPipeline, on_event: EventHook | None = None) -> Coordinator:
-        client = Client(self._store, self._cipher, compiled.limits)
+        client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         return Coordinator(compiled, client, ClusterConnection(self, compiled, client), on_event)
 
     async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
@@ -222,7 +226,7 @@ class Cluster(ClusterClient):
         *,
         max_concurrency: int | None = None,
         progress: bool | Callable[[Progress], None] = False,
-        **settings: Any,
+        **settings: Unpack[PolicyOptions],
     ) -> Results:
         """Run a pipeline on many tasks; their results as they come, in a for loop or an async one.
 
@@ -236,7 +240,7 @@ class Cluster(ClusterClient):
         return Results(self, coordinator.compiled, tasks, max_concurrency, progress)
 
     def submit(
-        self, pipeline: Pipeline | str | Coordinator, task: Task, *, run_id: str | None = None, **settings: Any
+        self, pipeline: Pipeline | str | Coordinator, task: Task, *, run_id: str | None = None, **settings: Unpack[PolicyOptions]
     ) -> BlockingRunHandle:
         """Start a run; returns when it is stored. It continues when this program ends, unless the program launched the cluster."""
         coordinator = self._without_hook(pipeline, settings)
@@ -261,8 +265,10 @@ class Cluster(ClusterClient):
 
     # --- on the cluster's loop -------------------------------------------------------------------------------------------------
 
-    def _without_hook(self, pipeline: Pipeline | str | Coordinator, settings: dict[str, Any]) -> Coordinator:
+    def _without_hook(self, pipeline: Pipeline | str | Coordinator, settings: PolicyOptions) -> Coordinator:
         """The coordinator for runs without an `on_event` hook. Raises InvalidConfig for one that has a hook."""
+        if isinstance(pipeline, Coordinator) and settings:
+            raise InvalidConfig(f"settings must be omitted with a coordinator, got {', '.join(settings)}. Pass them to wrap() instead.")
         made = pipeline if isinstance(pipeline, Coordinator) else wrap(pipeline, cluster=self, **settings)
         if not isinstance(made.connection, ClusterConnection):
             raise InvalidConfig(

@@ -67,6 +67,9 @@ _AUTHENTICATION_FIX = (
 def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     """Connect to Ray if necessary. Returns whether this call joined or started it; then we must leave it. Raises InvalidConfig."""
     wanted = _wanted(address)
+    for name in ("num_cpus", "dashboard"):
+        if (wanted or ray.is_initialized()) and (value := getattr(settings, name)):
+            raise InvalidConfig(f"{name} must be left unset when Ray is already running, got {value!r}. Set it where Ray is started.")
     if ray.is_initialized():
         return False
     if wanted:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import tomllib
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
 
-from pydantic import Field, SecretStr, ValidationError
+from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
 from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import Limits
+from agentraft_ray.limits import MAX_RETENTION_S, Limits
 
-__all__ = ["ClusterSettings", "LayeredSettings", "Setting", "explain", "made", "settings_of"]
+__all__ = ["ClusterOptions", "ClusterSettings", "LayeredSettings", "Setting", "explain", "made", "settings_of"]
 
 CONFIG_FILE = "agentraft.toml"
 _TABLES = ("serve",)  # of the file, which have settings of their own
@@ -115,68 +116,73 @@ def _read(file: Path) -> dict[str, Any]:
         raise InvalidConfig(f"{file}, from which settings come, is no TOML: {error}") from None
 
 
-_RETENTION_S_MAX = 100 * 366 * 24 * 3600  # a century; servers refuse times that are far longer
-
-
 class ClusterSettings(LayeredSettings):
-    """Sizes and places of one deployment.
+    """The deployment settings of a cluster. The store settings also apply to the command line and the HTTP server.
 
-    Each can be given as an argument, as an environment variable (``AGENTRAFT_WORKERS=2``), in ``agentraft.toml`` (or the file that
-    AGENTRAFT_CONFIG names), or under ``[tool.agentraft]`` in ``pyproject.toml`` of the working directory; the first of these wins.
+    Sources in order of precedence: arguments, environment variables (``AGENTRAFT_WORKERS=2``), ``agentraft.toml`` (or the file that
+    AGENTRAFT_CONFIG names), and ``[tool.agentraft]`` in the working directory's ``pyproject.toml``.
     """
 
     model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
     what: ClassVar[str] = "cluster settings"
 
-    name: str = Field("default", description="of the deployment; several of them can share a Ray cluster")
-    coordinators: int = Field(1, ge=1, le=256, description="coordinator actors; runs are spread over them by their ids")
+    name: str = Field("default", description="The name of the deployment. Several deployments can share a Ray cluster.")
+    coordinators: int = Field(1, ge=1, le=256, description="The number of coordinator actors. Runs are assigned to them by id.")
     workers: int | None = Field(
-        None, ge=1, description="workers for steps that ask for no resources; default: one per free CPU of Ray, at most 8"
+        None, ge=1, description="The number of workers for steps without resource requests. Defaults to Ray's free CPUs, up to 8."
     )
-    worker_cpus: float = Field(0.5, ge=0, description="CPUs that each of those claims")
-    group_workers: int = Field(1, ge=1, description="workers for each group of steps that ask for resources of their own, at the least")
-    max_group_workers: int | None = Field(None, ge=1, description="as many of them at the most, while steps wait for one; default: no more")
-    group_idle_s: float = Field(60.0, gt=0, description="workers beyond the least that were not needed for so long are ended")
-    verifiers: int | None = Field(None, ge=1, description="verifier actors; default: 1, or 2 if Ray has several nodes with CPUs")
-    verifier_cpus: float = Field(0.1, ge=0, description="CPUs that each of them claims")
-    engines: int = Field(1, ge=1, description="engine actors for each model that a verifier of your own asks (vLLM)")
-    engine_cpus: float = Field(0.5, ge=0, description="CPUs that each of them claims; without a GPU it computes with that many threads")
-    store: str = Field("embedded", description="'embedded' (a server of our own on this machine) or the URL of a Redis or Valkey server")
-    directory: Path | None = Field(
-        None, description="data directory of the embedded store; default: AGENTRAFT_HOME or .agentraft (of the user, in a job on Ray)"
+    worker_cpus: float = Field(0.5, ge=0, description="The CPUs that each of these workers reserves.")
+    group_workers: int = Field(1, ge=1, description="The minimum number of workers for each group of steps with equal resource requests.")
+    max_group_workers: int | None = Field(None, ge=1, description="The size to which a group grows under load. Defaults to group_workers.")
+    group_idle_s: float = Field(60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped.")
+    verifiers: int | None = Field(None, ge=1, description="The number of verifier actors. Defaults to 1, or 2 on several nodes.")
+    verifier_cpus: float = Field(0.1, ge=0, description="The CPUs that each verifier actor reserves.")
+    engines: int = Field(1, ge=1, description="The number of vLLM engine actors for each self-hosted model.")
+    engine_cpus: float = Field(0.5, ge=0, description="The CPUs that each engine reserves. Without a GPU, also its number of threads.")
+    store: str = Field("embedded", description="'embedded' (a server on this machine), or the URL of a Redis or Valkey server.")
+    directory: Path | None = Field(None, description="The data directory of the embedded store. Defaults to AGENTRAFT_HOME or .agentraft.")
+    prefix: str = Field("agentraft", description="The prefix of all keys in the store.")
+    durability: str = Field("fsync", description="The guarantee required of the store: fsync, replicated(n), memory or trust-server.")
+    encryption_key: SecretStr | None = Field(None, description="A key of 32 bytes in base64 that encrypts records and blobs.")
+    retention_s: int = Field(Limits.retention_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which finished runs stay in the store.")
+    idempotency_ttl_s: int = Field(
+        Limits.idempotency_ttl_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which the id of a finished run stays reserved."
     )
-    prefix: str = Field("agentraft", description="how the store's keys begin")
-    durability: str = Field("fsync", description="what the store must promise: fsync, replicated(n), memory or trust-server")
-    encryption_key: SecretStr | None = Field(None, description="32 bytes in base64; records and blobs are encrypted with it")
-    retention_s: int = Field(Limits().retention_s, ge=1, le=_RETENTION_S_MAX, description="finished runs stay in the store for so long")
+    store_wait_s: float = Field(Limits.store_wait_s, gt=0, description="Seconds to keep retrying when the store is unavailable.")
+    lease_ttl_s: float = Field(Limits.lease_ttl_s, gt=0, description="Seconds without a heartbeat before another coordinator takes over.")
     isolated_keys: tuple[str, ...] = Field(
-        (), description='environment variables with secrets that steps with isolate="process" get; all others are hidden from them'
+        (), description='The secret environment variables that steps with isolate="process" receive. Other secrets are hidden.'
     )
-    lease_ttl_s: float = Field(10.0, gt=0, description="after so long without a heartbeat another coordinator takes over")
-    startup_timeout_s: float = Field(120.0, gt=0, description="how long actors may take to be placed and to answer for the first time")
-    unresponsive_timeout_s: float = Field(30.0, gt=0, description="an actor that does not answer for so long is restarted")
+    startup_timeout_s: float = Field(120.0, gt=0, description="Seconds in which actors must be placed and respond for the first time.")
+    unresponsive_timeout_s: float = Field(30.0, gt=0, description="Seconds without a response after which an actor is restarted.")
     worker_unresponsive_timeout_s: float = Field(
-        300.0, gt=0, description="the same for workers and verifiers, whose loops a step may block for a while"
+        300.0, gt=0, description="The same timeout for workers and verifiers, whose event loops user code may block."
     )
-    max_restarts: int = Field(10, ge=1, description="restarts of one actor in a minute; one that needs more is left alone for a while")
-    max_runs: int = Field(50_000, ge=1, description="runs that one coordinator holds at a time; further ones wait to be admitted")
+    max_restarts: int = Field(10, ge=1, description="Restarts of one actor per minute, after which the supervisor pauses restarting it.")
+    max_runs: int = Field(50_000, ge=1, description="The maximum number of active runs of each coordinator. Further submissions wait.")
     colocate_control_plane: bool = Field(
-        True, description="keep the store actor, the breaker and the coordinators on the node of this program, with which they end anyway"
+        True, description="Whether coordinators, the store actor and the breaker run on the node of the launching program."
     )
-    num_cpus: int | None = Field(None, ge=1, description="CPUs of a Ray that is started here; default: those of the machine")
-    dashboard: bool = Field(False, description="start Ray's dashboard with a Ray that is started here")
-    log_to_driver: bool = Field(True, description="show here what steps print and actors log on a Ray that is started here")
-    metrics: bool = Field(True, description="export metrics through Ray, see docs/telemetry.md")
-    json_logs: bool = Field(False, description="actors log one JSON object a line, with the ids of runs and steps")
-    telemetry: str = Field(
-        "", description="import path 'module:function' of what every actor calls once, to configure OpenTelemetry or its logs"
-    )
-    resume_all: bool = Field(False, description="at start, resume every unfinished run of the store, except those that wait for a person")
+    num_cpus: int | None = Field(None, ge=1, description="The CPUs of a Ray instance that launch starts. Defaults to the machine's CPUs.")
+    dashboard: bool = Field(False, description="Whether a Ray instance that launch starts has Ray's dashboard.")
+    log_to_driver: bool = Field(True, description="Whether a Ray instance that launch starts forwards the output of actors.")
+    metrics: bool = Field(True, description="Whether to export metrics through Ray.")
+    json_logs: bool = Field(False, description="Whether actors log one JSON object per line, with run and step ids.")
+    telemetry: str = Field("", description="A 'module:function' that every actor calls once to configure OpenTelemetry or logging.")
+    resume_all: bool = Field(False, description="Whether launch resumes all unfinished runs that are not waiting for a human.")
+
+    @field_validator("max_group_workers")
+    @classmethod
+    def _check_group_size(cls, value: int | None, info: ValidationInfo) -> int | None:
+        group_workers = info.data.get("group_workers", 1)
+        if value is not None and value < group_workers:
+            raise ValueError(f"must be at least group_workers ({group_workers})")
+        return value
 
     @property
     def max_group_count(self) -> int:
         """Workers of a group with resources, at the most."""
-        return max(self.group_workers, self.max_group_workers or 0)
+        return self.max_group_workers or self.group_workers
 
     @property
     def worker_count(self) -> int:
@@ -187,6 +193,45 @@ class ClusterSettings(LayeredSettings):
     def verifier_count(self) -> int:
         """Verifiers, where nothing is known of Ray's nodes."""
         return self.verifiers or 1
+
+
+class ClusterOptions(TypedDict, total=False):
+    """The fields of `ClusterSettings` as keyword arguments."""
+
+    name: str
+    coordinators: int
+    workers: int | None
+    worker_cpus: float
+    group_workers: int
+    max_group_workers: int | None
+    group_idle_s: float
+    verifiers: int | None
+    verifier_cpus: float
+    engines: int
+    engine_cpus: float
+    store: str
+    directory: Path | str | None
+    prefix: str
+    durability: str
+    encryption_key: SecretStr | str | None
+    retention_s: int
+    idempotency_ttl_s: int
+    store_wait_s: float
+    lease_ttl_s: float
+    isolated_keys: Sequence[str]
+    startup_timeout_s: float
+    unresponsive_timeout_s: float
+    worker_unresponsive_timeout_s: float
+    max_restarts: int
+    max_runs: int
+    colocate_control_plane: bool
+    num_cpus: int | None
+    dashboard: bool
+    log_to_driver: bool
+    metrics: bool
+    json_logs: bool
+    telemetry: str
+    resume_all: bool
 
 
 def settings_of(**arguments: Any) -> ClusterSettings:

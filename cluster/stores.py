@@ -10,7 +10,7 @@ from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster.settings import ClusterSettings, Setting, explain, made
-from agentraft_ray.limits import Limits
+from agentraft_ray.limits import DEPLOYMENT_LIMITS, Limits
 
 __all__ = ["LOOK_S", "cipher_of", "explain_here", "limits_of", "settings_here", "store_of", "store_spec_of"]
 
@@ -63,7 +63,7 @@ def cipher_of(settings: ClusterSettings) -> Cipher:
 
 def limits_of(settings: ClusterSettings) -> Limits:
     """The limits that follow from the settings."""
-    return Limits(lease_ttl_s=settings.lease_ttl_s, retention_s=settings.retention_s)
+    return Limits(**{name: getattr(settings, name) for name in DEPLOYMENT_LIMITS})
 
 
 def _with_store(arguments: dict[str, Any]) -> dict[str, Any]:

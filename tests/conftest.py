@@ -1,4 +1,4 @@
-"""Settings for every test: how Hypothesis searches, and what runs when and where. Fixtures live beside the tests that use them."""
+"""Settings for every test: how Hypothesis searches, and what runs when and where. Most fixtures live beside the tests that use them."""
 
 from __future__ import annotations
 
@@ -33,6 +33,18 @@ RAY_GROUPS = {
     "tests/test_example_audit_documents.py": "own rays",
     "tests/benchmarks/test_bare_loop.py": "own rays",
 }
+
+
+@pytest.fixture
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Poll the store every 10 ms."""
+    monkeypatch.setattr("agentraft_ray.runtime.log_watcher._POLL_S", 0.01)
+
+
+@pytest.fixture
+def short_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give up on a run that does not stop after half a second."""
+    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 0.5)
 
 
 @pytest.hookimpl(wrapper=True)

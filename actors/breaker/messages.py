@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agentraft_ray.breaker import BreakerState, LocalPermit, Outcome, Permit
+from agentraft_ray.checkpoint.base import MAX_DOCUMENT_BYTES
 
 __all__ = ["BreakerSettings", "ProbeRequest", "ScopeState", "SyncReply", "SyncRequest"]
 
@@ -16,7 +17,7 @@ class BreakerSettings(msgspec.Struct, frozen=True):
     write_every_s: float = 1.0  # the longest delay before outcomes are saved; state changes are saved immediately
     store_wait_s: float = 2.0  # how long a reply waits for the store
     max_policies: int = 256  # beyond this, the least recently used policy without an open scope is evicted
-    max_document_bytes: int = 1024 * 1024  # as in `Limits`
+    max_document_bytes: int = MAX_DOCUMENT_BYTES
 
 
 class ProbeRequest(msgspec.Struct, frozen=True, array_like=True):

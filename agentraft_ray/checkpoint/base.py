@@ -45,6 +45,10 @@ __all__ = [
     "revoked",
 ]
 
+MAX_INBOX = 1_000  # unread commands of one run
+MAX_DOCUMENT_BYTES = 1024 * 1024  # of a breaker snapshot or a pipeline definition
+LEASE_REVOKED_S = 24 * 3600  # how long an owner that was declared dead cannot renew its lease
+
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
 RunPart = Literal["unfinished", "finished"]
@@ -361,7 +365,7 @@ class RunStore(ABC):
 
     @abstractmethod
     async def revoke_lease(self, owner: str) -> None:
-        """Declare a coordinator dead: its lease ends now, and cannot be renewed for `Limits.lease_revoked_s` (a day), so that a suspended
+        """Declare a coordinator dead: its lease ends now, and cannot be renewed for a day, so that a suspended
         one does not return between its successor's claims."""
 
     @abstractmethod
@@ -424,14 +428,14 @@ def check_entries(entries: Sequence[AppendEntry]) -> None:
         raise InvalidConfig("a call holds several appends of one owner to one run; send each when the one before it is answered")
 
 
-def check_document(name: str, data: bytes, limit_bytes: int) -> None:
+def check_document(name: str, data: bytes) -> None:
     """Raises PayloadTooLarge for a document that is over the limit; shared by the stores."""
-    if len(data) > limit_bytes:
+    if len(data) > MAX_DOCUMENT_BYTES:
         raise PayloadTooLarge(
-            f"document {name!r} has {len(data)} bytes, over the limit of {limit_bytes}: store less, or raise max_document_bytes",
+            f"document {name!r} must be at most {MAX_DOCUMENT_BYTES:,} bytes, got {len(data):,}.",
             document=name,
             size_bytes=len(data),
-            limit_bytes=limit_bytes,
+            limit_bytes=MAX_DOCUMENT_BYTES,
         )
 
 

@@ -18,12 +18,17 @@ from typing import NamedTuple
 
 from redis.exceptions import RedisError
 
+from agentraft_ray.checkpoint.base import MAX_INBOX
 from agentraft_ray.checkpoint.connections import Repair, Reply, ServerConnections, StoreRetries, pack, repair_for, store_error
 from agentraft_ray.checkpoint.scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Limits
 
 __all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
+
+_MAX_BATCH_RUNS = 256  # in one group commit
+_MAX_BATCH_BYTES = 4 * 1024 * 1024
+_MAX_QUEUED_APPENDS = 10_000  # further appends wait for capacity
 
 INDEX_GRACE_S = 120  # an open-run entry without a run is kept for so long: its admission may be in flight
 _MOVES_MAX = 256  # finished runs that wait for their move in the index
@@ -164,7 +169,7 @@ class GroupCommit:
         self._freed = asyncio.Event()
         self._flusher: asyncio.Task[None] | None = None
         retention_ms = int(limits.retention_s * 1000)
-        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), limits.max_inbox)
+        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), MAX_INBOX)
 
     async def submit(self, write: Write) -> Reply:
         """Send a write of one item with the next batch; the script's answer to it.
@@ -198,7 +203,7 @@ class GroupCommit:
             self._freed.set()
 
     def _is_full(self, more: int) -> bool:
-        return self._held > 0 and self._held + more > self._limits.max_queued_appends
+        return self._held > 0 and self._held + more > _MAX_QUEUED_APPENDS
 
     def note(self, move: str, run_id: str) -> None:
         """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
@@ -242,7 +247,7 @@ class GroupCommit:
 
     def _take(self) -> list[BatchPart]:
         batch: list[BatchPart] = []
-        room_runs, room_bytes = self._limits.max_batch_runs, self._limits.max_batch_bytes
+        room_runs, room_bytes = _MAX_BATCH_RUNS, _MAX_BATCH_BYTES
         while self._queue and room_runs:
             write = self._queue[0]
             positions, size = write.take(room_runs, room_bytes, at_least_one=not batch)

@@ -13,6 +13,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray.checkpoint.base import (
+    LEASE_REVOKED_S,
+    MAX_INBOX,
     MAX_QUEUE_ENTRIES,
     Admission,
     Answer,
@@ -239,8 +241,8 @@ class LogTable:
         row = self._row(run_id)
         if row is None or row.status == "finished" or command.id in row.command_ids:
             return False
-        if len(row.inbox) >= self.limits.max_inbox:
-            raise inbox_full(run_id, self.limits.max_inbox)
+        if len(row.inbox) >= MAX_INBOX:
+            raise inbox_full(run_id, MAX_INBOX)
         row.command_ids.add(command.id)
         row.inbox[command.id] = command.body
         self.notify(row.token.owner, run_id)
@@ -279,13 +281,13 @@ class LogTable:
         """Revoke a lease."""
         now = self.clock()
         self.revoked = {one: until for one, until in self.revoked.items() if until > now}
-        self.revoked[owner] = now + self.limits.lease_revoked_s
+        self.revoked[owner] = now + LEASE_REVOKED_S
         self.leases.pop(owner, None)
         self.queues.pop(owner, None)
 
     def put_document(self, name: str, data: bytes) -> None:
         """Store a document."""
-        check_document(name, data, self.limits.max_document_bytes)
+        check_document(name, data)
         self.documents[name] = data
 
     def lease_alive(self, owner: str) -> bool:
@@ -344,6 +346,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
 
     def __init__(self, *, limits: Limits | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self.table = LogTable(clock, limits)
+        self.limits = self.table.limits
         self._turn = threading.RLock()  # event loops in several threads may share the store
         self._readers: dict[asyncio.Future[None], str] = {}  # the calls of `read_queue` that wait, with their owners
         self._saved: dict[str, list[tuple[int, bytes]]] = {}

@@ -19,6 +19,8 @@ from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import (
+    LEASE_REVOKED_S,
+    MAX_INBOX,
     MAX_QUEUE_ENTRIES,
     Admission,
     Answer,
@@ -534,7 +536,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         reply = await here.writer.submit(one_write(Op.PUSH, run_id, fields, self.keys.run(check_run_id(run_id))))
         if isinstance(reply, list):
             if reply[0] == b"full":
-                raise inbox_full(run_id, self.limits.max_inbox)
+                raise inbox_full(run_id, MAX_INBOX)
             raise refused(run_id, reply, self._calls.shown_url)
         # On a Redis Cluster the queue is in another slot, so it cannot be written by the same script. The owner is read after the push:
         # a later owner finds the command when it claims the run. A repeated push notifies too, in case the first one was interrupted.
@@ -678,7 +680,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def revoke_lease(self, owner: str) -> None:
         """See `RunStore.revoke_lease`."""
-        key, ttl_ms = self.keys.lease(owner), int(self.limits.lease_revoked_s * 1000)
+        key, ttl_ms = self.keys.lease(owner), int(LEASE_REVOKED_S * 1000)
         await self._calls.read(lambda client: client.set(key, REVOKED, px=ttl_ms), key, lease=True)
 
     async def lease_alive(self, owner: str) -> bool:
@@ -700,7 +702,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     # --- documents -----------------------------------------------------------------------------------------------------------
 
     async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data, self.limits.max_document_bytes)
+        check_document(name, data)
         here = await self._calls.here()
         reply = await here.writer.submit(one_write(Op.PUT, DOCUMENTS, (name.encode(), data), (self.keys.documents,)))
         if isinstance(reply, list):

@@ -47,6 +47,7 @@ class LocalDriver:
     def __init__(self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None) -> None:
         self._store = store_of(place)
         self._cipher = cipher_of(place)
+        self._lease_ttl_s = place.lease_ttl_s
         self._settings = settings
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
@@ -126,7 +127,9 @@ class LocalDriver:
     def _coordinator(self, found: PipelineReference) -> Coordinator:
         known = self._coordinators.get(found.fingerprint)
         if known is None:
-            known = self._coordinators[found.fingerprint] = coordinator_of(found.compiled, self._store, self._cipher, self._hook)
+            known = self._coordinators[found.fingerprint] = coordinator_of(
+                found.compiled, self._store, self._cipher, self._hook, lease_ttl_s=self._lease_ttl_s
+            )
         return known
 
     def _interrupted(self) -> None:

@@ -154,11 +154,11 @@ async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIt
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
-    from agentraft_ray.cluster.stores import LOOK_S, cipher_of, limits_of, store_of  # noqa: PLC0415
+    from agentraft_ray.cluster.stores import LOOK_S, cipher_of, store_of  # noqa: PLC0415
 
     has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
     store = store_of(place, wait_s=None if follows else LOOK_S) if has_runs else InMemoryCheckpointStore()  # a look makes no directory
-    client = Client(store, cipher_of(place), limits_of(place))
+    client = Client(store, cipher_of(place), lease_ttl_s=place.lease_ttl_s)
     try:
         await store.open()
         yield client

@@ -85,15 +85,17 @@ _ANY = RunFilter()
 class Client:
     """The runs of `store`, which its creator opens and closes; `cipher` decrypts its logs. For one event loop.
 
+    `lease_ttl_s` is the lease under which this process claims runs, in seconds.
+
     Every call raises InvalidConfig for a run id that cannot be one, RunNotFound for one that is not there, RunExpired where only a
     tombstone is left, and StoreUnavailable.
     """
 
-    def __init__(self, store: RunStore, cipher: Cipher | None = None, limits: Limits | None = None) -> None:
+    def __init__(self, store: RunStore, cipher: Cipher | None = None, *, lease_ttl_s: float = Limits.lease_ttl_s) -> None:
         self.store = store
         self.logs = RunLogs(store, cipher or NoCipher())
-        self.limits = limits or Limits()
-        self.watch = LogWatcher(store, self.limits.inbox_poll_s)
+        self.lease_ttl_s = lease_ttl_s
+        self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
         self._summaries = Summaries(self.logs)
@@ -119,14 +121,14 @@ class Client:
 
     async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
         """Return the current state of a run. Outputs have the types that the steps of `compiled` declare, or are plain data without it."""
-        started, commits = time.perf_counter(), Commits(self.limits.max_result_steps)
+        started, commits = time.perf_counter(), Commits()
         state = await self.logs.fold(check_run_id(run_id), lambda _, record: commits.note(record))
         return await result_of(state, self.outputs_of(state, compiled), commits, started)
 
     def outputs_of(self, state: RunState, compiled: CompiledPipeline | None) -> RunOutputs:
         """Return the reader of the outputs of a run that may have been started with another version of `compiled`."""
         types = types_in_log(state, [] if compiled is None else compiled.output_types)
-        return RunOutputs(state, types, self.store, self.logs.cipher, self.limits.max_cached_outputs_bytes)
+        return RunOutputs(state, types, self.store, self.logs.cipher)
 
     async def has_ended(self, run_id: str) -> bool:
         """Return True if the run has finished, even if its log has expired."""
@@ -367,11 +369,11 @@ class Client:
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False
         tell = None if on_event is None else lambda state, announce: on_event(event_of(run_id, state.plan, announce))
-        async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
-            if not await end_unattended(self.logs, owner.id, run_id, poll_s=self.limits.inbox_poll_s, tell=tell):
+        async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
+            if not await end_unattended(self.logs, owner.id, run_id, poll_s=self.watch.poll_s, tell=tell):
                 return False
             # The owner of a waiting run may have taken the command first. It only sends a command to each child run.
-            await end_children(self.logs, owner.id, (await self._current(run_id)).state, poll_s=self.limits.inbox_poll_s)
+            await end_children(self.logs, owner.id, (await self._current(run_id)).state, poll_s=self.watch.poll_s)
         return True
 
     async def retry(self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False) -> None:
@@ -391,7 +393,7 @@ class Client:
             if plan.index_of(step) is None:
                 raise AgentRaftError(f"run {run_id}: pipeline {plan.spec.name!r} has no step {step!r} to fork at", run_id=run_id, step=step)
         wanted = check_run_id(new_id or f"{run_id[:115]}-{uuid.uuid4().hex[:12]}")
-        async with Owner(self.store, self.limits.lease_ttl_s, "client-") as owner:
+        async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
                 await fork(self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys)
             except RunIdConflict:

@@ -65,7 +65,7 @@ class _Host:
         if self.callers:  # they are waiting for their cancelled steps and their hooks
             self.has_no_callers.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * self.manager.limits.drain_s):
+                async with asyncio.timeout(2 * self.manager.scheduler.drain_s):
                     await self.has_no_callers.wait()
         if left or self.callers:
             _log.warning("%d runs did not end when their coordinator was closed; their store is closed under them", left or self.callers)
@@ -117,7 +117,7 @@ class _Caller:
             if self._outcome is None and manager.release(self._run_id, self):
                 self._until_waiting = True
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(manager.limits.drain_s):
+                    async with asyncio.timeout(manager.scheduler.drain_s):
                         await self._wait()
             raise
         finally:
@@ -135,7 +135,7 @@ class _Caller:
             manager.unfollow(self._run_id, self)
         try:
             if self._run is not None and self._run.stopping:  # a step that ignores its cancellation is left behind
-                await asyncio.wait(self._run.stopping, timeout=manager.limits.drain_s)
+                await asyncio.wait(self._run.stopping, timeout=manager.scheduler.drain_s)
             await manager.stop_if_idle()
         finally:
             try:
@@ -234,7 +234,7 @@ class LocalConnection:
         self._mirror = mirror
         self._owns_store = owns_store
         self._recorder = recorder
-        self._known = AcknowledgedLogs(compiled.limits.max_remembered_runs)
+        self._known = AcknowledgedLogs()
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
 
@@ -299,7 +299,7 @@ class LocalConnection:
             meta = await manager.logs.meta(run_id)
             if meta.status == "open" and meta.token.owner == manager.owner.id:  # dropped after an error; the lease keeps others away
                 async with manager.owner as owner:
-                    await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.limits.inbox_poll_s)
+                    await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.poll_s)
             elif created and meta.status != "finished" and self._known.get(run_id) is None:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
@@ -356,13 +356,12 @@ class LocalConnection:
         return state.host
 
     def _new_host(self) -> _Host:
-        logs, limits = self._client.logs, self._compiled.limits
+        logs = self._client.logs
         manager: RunManager[LocalPipeline] = RunManager(
             logs,
-            Owner(logs.store, limits.lease_ttl_s),
+            Owner(logs.store, self._client.lease_ttl_s),
             LocalExecutor,
             self._find_pipeline,
-            limits,
             persistent=False,
             known=self._known,
             mirror=self._mirror,

@@ -24,7 +24,7 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = ["Encrypt", "RunMachine"]
 
-_APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no further event in; the default of `Limits.max_batch_bytes`
+_APPEND_BYTES_MAX = 4 * 1024 * 1024  # an append that holds more takes no further event in; the size of a group commit
 
 
 class RunMachine(Run):

@@ -41,6 +41,8 @@ __all__ = [
 ]
 
 ROLLBACK_DEPTH = 3
+_MAX_INLINE_BYTES = 64 * 1024  # a larger output is stored as a blob, and its record holds the digest
+_VERIFIER_HOLD_S = 5.0  # a step waits through a shorter pause of its verifier without a record in the log
 _NO_VERDICT = VerificationResult.fault("there was no verdict yet")
 _warned: set[str] = set()
 _HOW_TO_MEASURE = (
@@ -246,9 +248,9 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         limits.max_verifier_faults,
         limits.verifier_retry_delay_s,
         limits.verifier_timeout_s,
-        limits.max_inline_bytes,
+        _MAX_INLINE_BYTES,
         host_times_steps=True,
-        verifier_hold_s=limits.verifier_hold_s,
+        verifier_hold_s=_VERIFIER_HOLD_S,
         keep_rejected=settings.keep_rejected,
         step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
         on_undecided=on_undecided,
@@ -365,7 +367,7 @@ class HostedPipeline:
         """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""
         if self._last_checked[0] is result:
             return self._last_checked[1]
-        verdict = checked_verdict(result, self.compiled.verifier.name, self.compiled.limits)
+        verdict = checked_verdict(result, self.compiled.verifier.name)
         if isinstance(result, VerificationResult) and type(result.evidence) is tuple:
             self._last_checked = (result, verdict)
         return verdict

@@ -13,6 +13,8 @@ from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = ["Condition", "LogWatcher"]
 
+_POLL_S = 0.25
+
 _log = logging.getLogger("agentraft_ray")
 
 _GATHER_S = 0.01  # runs that change together are read together
@@ -39,9 +41,9 @@ class Condition(NamedTuple):
 class LogWatcher:
     """Polls the store for all watched runs in one batch, every `poll_s` seconds, and only while a caller waits."""
 
-    def __init__(self, store: RunStore, poll_s: float) -> None:
+    def __init__(self, store: RunStore, poll_s: float | None = None) -> None:
         self._store = store
-        self._poll_s = poll_s
+        self.poll_s = _POLL_S if poll_s is None else poll_s
         self._waiting: dict[str, dict[asyncio.Future[None], Condition]] = {}
         self._poller: asyncio.Task[None] | None = None
         self._nudged = asyncio.Event()
@@ -93,7 +95,7 @@ class LogWatcher:
                 self._complete(lambda _, condition: condition.outage)
             await asyncio.sleep(min(_MAX_PAUSE_S, max(_GATHER_S, (loop.time() - started) / _MAX_BUSY_SHARE)))
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._poll_s):
+                async with asyncio.timeout(self.poll_s):
                     await self._nudged.wait()
             self._nudged.clear()
 

@@ -31,7 +31,6 @@ from agentraft_ray.errors import (
     StoreFull,
     StoreUnavailable,
 )
-from agentraft_ray.limits import Limits
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.messages import Announce
 from agentraft_ray.protocol.plan import Plan, plan_of
@@ -47,7 +46,16 @@ from agentraft_ray.runtime.managed_run import Follower, ManagedRun, PendingRun, 
 from agentraft_ray.runtime.observers import Mirror
 from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.recovery import Recovery, refuse_unreadable, rewound_record
-from agentraft_ray.runtime.run_log import AcknowledgedLogs, PendingAdmission, RunLogs, append_entry, conflict, is_partial, is_same
+from agentraft_ray.runtime.run_log import (
+    MAX_REMEMBERED_RUNS,
+    AcknowledgedLogs,
+    PendingAdmission,
+    RunLogs,
+    append_entry,
+    conflict,
+    is_partial,
+    is_same,
+)
 from agentraft_ray.runtime.scheduler import Executor, Scheduler
 from agentraft_ray.telemetry.tracing import RunTrace, traced, tracing
 from agentraft_ray.throttled_log import ThrottledWarning
@@ -63,6 +71,7 @@ OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 """Store failures that end by themselves or after a repair."""
 
 _MAX_RECOVERIES = 64  # logs that are read concurrently
+_MAX_APPEND_RUNS = 256  # runs in one call of `append_many`
 _CHUNK = 500  # runs in one store call
 _CLAIM_PAUSE_S = 0.05
 _CLOSE_POLL_S = 0.01
@@ -104,6 +113,8 @@ class RunManager(Generic[P]):
         collects_commits: Whether reports include the verdict of each step.
         on_event: Called with the events of all runs.
         clock: Returns seconds since the epoch. Timers use the running event loop.
+        poll_s: Overrides the interval at which the store is polled, for simulations.
+        drain_s: Overrides the time in which a run must stop, for simulations.
     """
 
     def __init__(
@@ -112,7 +123,6 @@ class RunManager(Generic[P]):
         owner: Owner,
         make_executor: Callable[[RunManager[P]], Executor[ManagedRun[P]]],
         find_pipeline: PipelineFinder[P],
-        limits: Limits,
         *,
         persistent: bool,
         max_runs: int | None = None,
@@ -122,11 +132,12 @@ class RunManager(Generic[P]):
         collects_commits: bool = False,
         on_event: Callable[[str, Announce], None] | None = None,
         clock: Callable[[], float] | None = None,
+        poll_s: float | None = None,
+        drain_s: float | None = None,
     ) -> None:
         self.logs = logs
         self.store = logs.store
         self.owner = owner
-        self.limits = limits
         self._find_pipeline = find_pipeline
         self._persistent = persistent
         self._max_runs = max_runs
@@ -136,7 +147,7 @@ class RunManager(Generic[P]):
         self._collects_commits = collects_commits
         self._on_event = on_event
         self._clock = clock or _now
-        self._max_remembered = max(max_runs or 0, limits.max_remembered_runs)
+        self._max_remembered = max(max_runs or 0, MAX_REMEMBERED_RUNS)
         self.known = known or AcknowledgedLogs(self._max_remembered)
         self.recovery = Recovery(logs, owner.id, self.known)
         self.pending: dict[str, PendingRun[P]] = {}
@@ -151,12 +162,13 @@ class RunManager(Generic[P]):
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._watcher = LogWatcher(self.store, limits.inbox_poll_s)
+        self._watcher = LogWatcher(self.store, poll_s)
+        self.poll_s = self._watcher.poll_s
         self._has_watched = False
-        self._queue = QueueReader(self.store, owner, limits.inbox_poll_s, lambda: bool(self.held), self.deliver, self._check_all)
-        self.scheduler: Scheduler[ManagedRun[P]] = Scheduler(self._clock, logs.cipher, make_executor(self), self)
+        self._queue = QueueReader(self.store, owner, self.poll_s, lambda: bool(self.held), self.deliver, self._check_all)
+        self.scheduler: Scheduler[ManagedRun[P]] = Scheduler(self._clock, logs.cipher, make_executor(self), self, drain_s)
         self.runs = self.scheduler.runs
-        self.appends = AppendQueue(self.scheduler, logs, limits.max_batch_runs, self.spawn, None if mirror is None else self._mirrored)
+        self.appends = AppendQueue(self.scheduler, logs, _MAX_APPEND_RUNS, self.spawn, None if mirror is None else self._mirrored)
 
     @property
     def held(self) -> int:
@@ -266,7 +278,7 @@ class RunManager(Generic[P]):
         except asyncio.CancelledError:
             if not self._persistent:
                 with contextlib.suppress(AgentRaftError, TimeoutError):
-                    async with asyncio.timeout(self.limits.drain_s):
+                    async with asyncio.timeout(self.scheduler.drain_s):
                         for admission in made:
                             await self._park_unconfirmed(admission.state)
             raise
@@ -316,7 +328,7 @@ class RunManager(Generic[P]):
         return run
 
     def _new_commits(self) -> Commits | None:
-        return Commits(self.limits.max_result_steps) if self._collects_commits else None
+        return Commits() if self._collects_commits else None
 
     # --- following -----------------------------------------------------------------------------------------------------------
 
@@ -437,7 +449,7 @@ class RunManager(Generic[P]):
                 if not pending.has_warned:
                     _log.warning("run %s waits for its store: %s", run_id, error, extra={"run_id": run_id})
                 pending.has_warned = True
-                await asyncio.sleep(self.limits.inbox_poll_s)
+                await asyncio.sleep(self.poll_s)
 
     def _is_leaving(self, pending: PendingRun[P]) -> bool:
         return pending.is_released or self.scheduler.is_draining
@@ -910,13 +922,13 @@ class RunManager(Generic[P]):
         """Drain all runs, so that their logs say that they wait for an owner.
 
         Returns:
-            The number of runs that were not released within twice `Limits.drain_s`.
+            The number of runs that were not released within twice `drain_s`.
         """
         self.appends.after(self.scheduler.drain)
         for pending in self.pending.values():
             pending.wake()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(2 * self.limits.drain_s):
+            async with asyncio.timeout(2 * self.scheduler.drain_s):
                 while self.held:  # noqa: ASYNC110 - a run can leave in many ways
                     await asyncio.sleep(_CLOSE_POLL_S)
         left = list(self.runs.values())

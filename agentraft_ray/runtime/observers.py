@@ -41,6 +41,8 @@ __all__ = [
     "rewound_before",
 ]
 
+_MIRROR_WAIT_S = 5.0  # how long a user's checkpoint store may take to follow one append
+
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -243,19 +245,18 @@ _NEW_RECORDS = 2  # of a run without progress: its admission and its first claim
 class Mirror:
     """Keeps a user's own checkpoint store in step with the log. It is never read back; what it raises is reported, not obeyed.
 
-    A store that does not answer within `wait_s` seconds is treated as one that raises. The store may outlive this process, but the log does
+    A store that does not answer within five seconds is treated as one that raises. The store may outlive this process, but the log does
     not: data of a run that is new here comes from an earlier run with the same id, and is deleted.
     """
 
-    def __init__(self, store: CheckpointStore, wait_s: float) -> None:
+    def __init__(self, store: CheckpointStore) -> None:
         self._store = store
-        self._wait_s = wait_s
         self._followed: OrderedDict[str, None] = OrderedDict()
 
     async def follow(self, state: RunState, outputs: RunOutputs, first: int, records: Sequence[Record]) -> None:
         """Mirror the commits and rollbacks that are now in the log, from position `first` on."""
         try:
-            async with asyncio.timeout(self._wait_s):
+            async with asyncio.timeout(_MIRROR_WAIT_S):
                 if state.run_id not in self._followed:
                     await self._begin(state, outputs, first)
                 await self._repeat(state, outputs, first, records)

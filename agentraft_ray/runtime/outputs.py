@@ -45,6 +45,8 @@ __all__ = [
     "types_in_log",
 ]
 
+_MAX_CACHED_BYTES = 1024 * 1024  # of the outputs of one run
+
 
 _UNREAD: Any = object()
 _STORE_PAUSE_S = 0.5
@@ -354,13 +356,13 @@ class CommittedOutputs(Protocol):
 class RunOutputs:
     """The committed outputs of one run by step. The newest ones, up to `max_bytes`, are kept as bytes; older ones are read back."""
 
-    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, max_bytes: int) -> None:
+    def __init__(self, state: RunState, types: Sequence[Any], store: RunStore, cipher: Cipher, max_bytes: int | None = None) -> None:
         """`types` = what each step of the pipeline's block declares that it returns (`OutputType`)."""
         self.state = state
         self._types = types
         self._store = store
         self._cipher = cipher
-        self._max_bytes = max_bytes
+        self._max_bytes = _MAX_CACHED_BYTES if max_bytes is None else max_bytes
         self._bytes = 0
         self._cache: OrderedDict[int, tuple[int, bytes]] = OrderedDict()  # step -> (log position, encoded output)
 

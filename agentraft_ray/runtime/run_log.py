@@ -60,6 +60,8 @@ __all__ = [
     "task_record",
 ]
 
+MAX_REMEMBERED_RUNS = 10_000  # unfinished runs whose acknowledged log length a manager remembers
+
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
     """Whether two tasks mean the same run; their ids do not count."""
@@ -380,7 +382,7 @@ class Acknowledged(msgspec.Struct, frozen=True, gc=False):
 class AcknowledgedLogs:
     """The newest `max_runs` unfinished runs; what is forgotten is taken as the store shows it."""
 
-    def __init__(self, max_runs: int) -> None:
+    def __init__(self, max_runs: int = MAX_REMEMBERED_RUNS) -> None:
         self._max_runs = max_runs
         self._logs: dict[str, Acknowledged] = {}
 

@@ -6,12 +6,12 @@ import numbers
 
 from agentraft_ray import tracebacks
 from agentraft_ray.errors import ErrorType, OutputMismatch
-from agentraft_ray.limits import Limits
-from agentraft_ray.taxonomy import FREE, Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import FREE, MAX_EVIDENCE, MAX_HINT_CHARS, Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
 
 __all__ = ["checked_verdict", "described", "misfit_verdict", "plain_text", "traceback_of"]
 
 _FAULT_CHARS_MAX = 500
+_MAX_EVIDENCE_CHARS = 500
 _RESOURCES = ("tokens", "usd")
 _SOURCE_CHARS_MAX = 200
 
@@ -46,7 +46,7 @@ def misfit_verdict(error: OutputMismatch) -> VerificationResult:
     )
 
 
-def checked_verdict(result: object, verifier: str, limits: Limits) -> VerificationResult:
+def checked_verdict(result: object, verifier: str) -> VerificationResult:
     """A verdict that makes sense, fits a log and says who gave it; what does not make sense is a fault of `verifier`."""
     if not isinstance(result, VerificationResult):
         return VerificationResult.fault(f"the verifier returned {type(result).__name__}, not a VerificationResult", verifier=verifier)
@@ -54,13 +54,13 @@ def checked_verdict(result: object, verifier: str, limits: Limits) -> Verificati
     try:
         given = result.cost
         cost = FREE if given is FREE else Cost.of(given.tokens, given.usd, given.seconds, given.known_usd)
-        return _plain(result, cost, verifier, limits)
+        return _plain(result, cost, verifier)
     except Exception as error:  # noqa: BLE001 - the boundary to the user's code: any of these values may be a class of theirs
         why = f"the verifier returned a verdict that makes no sense: {described(error)}"
         return VerificationResult.fault(why[:_FAULT_CHARS_MAX], verifier=verifier, cost=cost)
 
 
-def _plain(result: VerificationResult, cost: Cost, verifier: str, limits: Limits) -> VerificationResult:
+def _plain(result: VerificationResult, cost: Cost, verifier: str) -> VerificationResult:
     """The same verdict in plain texts and numbers. Raises TypeError or ValueError where it contradicts its types or itself."""
     kind, error_type, confidence, evidence = result.kind, result.error_type, result.confidence, result.evidence
     if not isinstance(kind, VerdictKind) or result.passed is not (kind is VerdictKind.PASS):
@@ -77,11 +77,11 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str, limits: Limits
         result.passed,
         error_type,
         float(confidence),
-        None if result.hint is None else plain_text(result.hint, limits.max_hint_chars),
-        plain_text(result.reasoning, limits.max_hint_chars),
+        None if result.hint is None else plain_text(result.hint, MAX_HINT_CHARS),
+        plain_text(result.reasoning, MAX_HINT_CHARS),
         plain_text(result.verifier) or verifier,
         kind,
-        tuple([plain_text(item, limits.max_evidence_chars) for item in evidence[: limits.max_evidence]]),
+        tuple([plain_text(item, _MAX_EVIDENCE_CHARS) for item in evidence[:MAX_EVIDENCE]]),
         None if result.blame is None else plain_text(result.blame),
         cost,
         plain_text(result.prompt),

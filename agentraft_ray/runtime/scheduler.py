@@ -105,7 +105,7 @@ class ActiveRun:
         self.task = task_copy(state.task)  # for rules of this process alone
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         compiled = hosted.compiled
-        self.outputs = RunOutputs(state, compiled.output_types, store, cipher, compiled.limits.max_cached_outputs_bytes)
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
         self.commits: Commits | None = None  # for hosts that make its result
         self.ready: Ready | None = None
         self.calls: dict[int, Any] = {}
@@ -250,6 +250,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
 
 
 _SHORT_BYTES = 1_000  # no output of at most so many is long
+_DRAIN_S = 5.0  # how long a run that is cancelled or drained may take to record that
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4
 _TIMERS_SPARE = 256
@@ -258,8 +259,11 @@ _TIMERS_SPARE = 256
 class Scheduler(Generic[R]):
     """The active runs of one owner. `clock` gives seconds since the epoch."""
 
-    def __init__(self, clock: Callable[[], float], cipher: Cipher, executor: Executor[R], host: SchedulerHost[R]) -> None:
+    def __init__(
+        self, clock: Callable[[], float], cipher: Cipher, executor: Executor[R], host: SchedulerHost[R], drain_s: float | None = None
+    ) -> None:
         self.clock = clock
+        self.drain_s = _DRAIN_S if drain_s is None else drain_s
         self.cipher = cipher
         self.executor = executor
         self.runs: dict[str, R] = {}
@@ -332,7 +336,7 @@ class Scheduler(Generic[R]):
         if not run.is_draining:
             run.is_draining = True
             run.machine.late = run.machine.late + self.executor.spent(run)
-            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * run.hosted.compiled.limits.drain_s)
+            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
 
     def _broke(self, run: R, error: Exception) -> None:
         """Drop a run that cannot continue, without effect on the others."""

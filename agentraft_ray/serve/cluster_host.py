@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -12,6 +14,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.client.coordinator import Coordinator
 from agentraft_ray.cluster.cluster import Cluster
 from agentraft_ray.cluster.settings import ClusterSettings
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.plan import PlanSpec
 from agentraft_ray.runtime.definitions import definition_in, document_name
@@ -20,20 +23,40 @@ from agentraft_ray.serve.settings import ServeSettings
 
 __all__ = ["ClusterHost", "opened_on_cluster"]
 
+_log = logging.getLogger("agentraft_ray")
+
 
 class ClusterHost:
-    """See `Host`. `coordinators` = what may be submitted, by name. The cluster adopts runs without an owner by itself."""
+    """See `Host`. `coordinators` = what may be submitted, by name.
 
-    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, Coordinator]) -> None:
+    If there are any, the cluster resumes the runs without an owner when the host opens, and then every `adopt_s` seconds.
+    """
+
+    def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, Coordinator], *, adopt_s: float = 15.0) -> None:
         self._cluster = cluster
         self._client = client
         self._coordinators = coordinators
+        self._adopt_s = adopt_s
+        self._adopter: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """See `Host.open`."""
+        if self._coordinators:
+            self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
+
+    async def _keep_adopting(self) -> None:
+        while True:
+            try:
+                await runtime_threads.run(self._cluster.resume_all)
+            except AgentRaftError as error:
+                _log.warning("Could not resume runs without an owner; retrying in %g s: %s", self._adopt_s, error)
+            await asyncio.sleep(self._adopt_s)
 
     async def close(self) -> None:
         """See `Host.close`. The runs continue on the cluster."""
+        if self._adopter is not None:
+            self._adopter.cancel()
+            await asyncio.wait([self._adopter])
 
     def plans(self) -> Mapping[str, PlanSpec]:
         """See `Host.plans`."""
@@ -71,6 +94,10 @@ class ClusterHost:
 
 def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Opening:
     """Runs are driven by the deployment that `place` names: it is joined where it runs, else launched, and then ends with the server."""
+    if settings.max_runs != ServeSettings.model_fields["max_runs"].default:
+        raise InvalidConfig(
+            f"the server's max_runs must be left unset on a cluster, got {settings.max_runs}. Set AGENTRAFT_MAX_RUNS instead."
+        )
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
@@ -81,9 +108,12 @@ def opened_on_cluster(settings: ServeSettings, place: ClusterSettings) -> Openin
             await store.open()
             client = Client(store, cluster.cipher)
             coordinators = await runtime_threads.run(_coordinators, cluster, settings)
+            host = ClusterHost(cluster, client, coordinators, adopt_s=settings.adopt_s)
             try:
-                yield Services(client, ClusterHost(cluster, client, coordinators), settings)
+                await host.open()
+                yield Services(client, host, settings)
             finally:
+                await host.close()
                 await client.close()
                 await store.close()
         finally:

@@ -15,7 +15,7 @@ from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster.settings import ClusterSettings
-from agentraft_ray.cluster.stores import cipher_of, limits_of, store_of
+from agentraft_ray.cluster.stores import cipher_of, store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
@@ -82,7 +82,7 @@ def opened_here(settings: ServeSettings, store: ClusterSettings) -> Opening:
     async def opening() -> AsyncIterator[Services]:
         opened = store_of(store)
         await opened.open()
-        client = Client(opened, cipher_of(store), limits_of(store))
+        client = Client(opened, cipher_of(store), lease_ttl_s=store.lease_ttl_s)
         host: Host = LocalHost(client, references, max_runs=settings.max_runs, adopt_s=settings.adopt_s) if references else ReadOnlyHost()
         try:
             await host.open()
@@ -187,15 +187,13 @@ class LocalHost:
         self._adopt_s = adopt_s
         refuse_alike({name: known.compiled for name, known in self._references.items()})
         self._pipelines = {
-            known.fingerprint: pipeline_factory(known.compiled, client.store, client.logs.cipher, self._note_child)()
-            for known in self._references.values()
+            known.fingerprint: pipeline_factory(known.compiled, client, self._note_child)() for known in self._references.values()
         }
         self._manager: RunManager[LocalPipeline] = RunManager(
             client.logs,
-            Owner(client.store, client.limits.lease_ttl_s),
+            Owner(client.store, client.lease_ttl_s),
             LocalExecutor,
             self._find,
-            client.limits,
             persistent=True,
             max_runs=max_runs,
             on_event=lambda run_id, announce: self._note(run_id, announce.position),

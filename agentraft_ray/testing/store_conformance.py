@@ -20,6 +20,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray.checkpoint.base import (
+    MAX_DOCUMENT_BYTES,
     Admission,
     Answer,
     AnswerKind,
@@ -40,7 +41,6 @@ from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 __all__ = ["LogWriter", "StoreConformance", "admitted", "new_run_id"]
 
 _DEADLINE_S = 10.0
-_DOCUMENT_BYTES_MAX = 1024 * 1024  # the default of `Limits.max_document_bytes`
 
 
 def new_run_id() -> str:
@@ -732,10 +732,10 @@ class StoreConformance:
             assert [await store.document(name) for name in names] == [b"second", bytes(range(256))]
             found = {name: data for name, data in (await store.documents()).items() if name.startswith(tag)}
             assert found == {names[0]: b"second", names[1]: bytes(range(256))}
-            refused = await refusal(store.put_document(names[0], bytes(_DOCUMENT_BYTES_MAX + 1)), PayloadTooLarge)
-            assert refused.fields["limit_bytes"] == _DOCUMENT_BYTES_MAX
+            refused = await refusal(store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge)
+            assert refused.fields["limit_bytes"] == MAX_DOCUMENT_BYTES
             assert await store.document(names[0]) == b"second"
-            await store.put_document(names[0], bytes(_DOCUMENT_BYTES_MAX))
+            await store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES))
 
     # --- the rest ------------------------------------------------------------------------------------------------------------
 

@@ -17,9 +17,8 @@ import msgspec
 
 from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import FREE, MAX_EVIDENCE, Cost, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.tracebacks import brief
 from agentraft_ray.verifier.base import (
     GIVEN,
@@ -48,7 +47,6 @@ __all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
 # models of seven families were worth about two votes.
 
 Rule = Literal["veto", "k_of_n", "ahead_by"]
-_EVIDENCE_MAX = Limits().max_evidence
 
 
 class QuorumVerifier(Verifier):
@@ -205,7 +203,7 @@ class QuorumVerifier(Verifier):
             confidence=max(vote.confidence for vote in same),
             reasoning="; ".join(f"{vote.verifier}: {vote.error_type} {vote.reasoning}".strip() for vote in rejecting),
             verifier=self._deciders(rejecting),
-            evidence=tuple(evidence[:_EVIDENCE_MAX]),
+            evidence=tuple(evidence[:MAX_EVIDENCE]),
             blame=next((vote.blame for vote in same if vote.blame), None),
             cost=cost,
             **_versions(rejecting),
@@ -226,7 +224,7 @@ def _reasons(votes: list[VerificationResult]) -> str:
 def _remarks(votes: list[VerificationResult]) -> dict[str, Any]:
     """The hints and the evidence of the members, for the person or retry that follows."""
     hints = dict.fromkeys(vote.hint for vote in votes if vote.hint)
-    return {"hint": " ".join(hints) or None, "evidence": tuple([item for vote in votes for item in vote.evidence][:_EVIDENCE_MAX])}
+    return {"hint": " ".join(hints) or None, "evidence": tuple([item for vote in votes for item in vote.evidence][:MAX_EVIDENCE])}
 
 
 def _versions(votes: list[VerificationResult]) -> dict[str, Any]:
@@ -372,7 +370,7 @@ def _joined(verdicts: Sequence[VerificationResult]) -> VerificationResult:
         hint=_text(" ", [verdict.hint for verdict in deciding]) or None,
         reasoning=_text("; ", [verdict.reasoning and f"{verdict.verifier}: {verdict.reasoning}" for verdict in deciding]),
         verifier="+".join(verdict.verifier for verdict in deciding),
-        evidence=tuple(item for verdict in deciding for item in verdict.evidence)[:_EVIDENCE_MAX],
+        evidence=tuple(item for verdict in deciding for item in verdict.evidence)[:MAX_EVIDENCE],
         blame=next((verdict.blame for verdict in deciding if verdict.blame), None),
         cost=cost,
         prompt=_text("+", [verdict.prompt for verdict in deciding]),
@@ -393,7 +391,7 @@ def _last(failures: Sequence[VerifierFault]) -> VerifierFault | None:
     return max(failures, key=lambda failure: failure.retry_after_s or 0.0, default=None)
 
 
-_LIMITS = Limits()
+_MAX_CACHED_HISTORY = 256  # earlier outputs, all of which are read to compute the key
 _BASIC = (str, int, float, bool, bytes, type(None))
 
 
@@ -408,11 +406,11 @@ class CachedVerifier(Verifier):
     The id of a task is a part of it, so a verdict is repeated within a run and its resumes and forks. With ``across_runs=True`` the id does
     not count, for verifiers that ignore it; all of ours do.
 
-    Values that have no encoding, and requests with more than `max_cached_history` earlier outputs, are judged each time. So is a
+    Values that have no encoding, and requests with more than 256 earlier outputs, are judged each time. So is a
     committed output that a later verdict blames.
     """
 
-    def __init__(self, verifier: Verifier, *, across_runs: bool = False, max_verdicts: int = _LIMITS.max_cached_verdicts) -> None:
+    def __init__(self, verifier: Verifier, *, across_runs: bool = False, max_verdicts: int = 4_096) -> None:
         if max_verdicts < 1:
             raise InvalidConfig(f"max_verdicts={max_verdicts} must be at least 1; for no cache, use the verifier alone")
         self._verifier = verifier
@@ -488,7 +486,7 @@ class CachedVerifier(Verifier):
     def _key(self, request: VerifyInput) -> bytes | None:
         """A digest of everything that the verdict may depend on; None if there is none. It may read earlier outputs from a store."""
         task, step = request.task, request.step
-        if len(request.history) > _LIMITS.max_cached_history:
+        if len(request.history) > _MAX_CACHED_HISTORY:
             return None
         calls = [
             (

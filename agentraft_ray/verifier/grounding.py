@@ -13,9 +13,8 @@ from agentraft_ray.blocking import in_thread
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.extras import require_extra
 from agentraft_ray.identity import digest
-from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.verifier.arithmetic import Amount, amounts_of, computed
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
 from agentraft_ray.verifier.content import composed, leaves, pieces, structured
@@ -37,7 +36,6 @@ from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
 
 __all__ = ["GroundingVerifier", "given_to"]
 
-_EVIDENCE_MAX = Limits().max_evidence
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
 _WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"
 _QUOTATION_WORDS_MIN = 2  # a single quoted word is a term, not a quotation
@@ -182,7 +180,7 @@ class GroundingVerifier(Verifier):
         if not found:
             return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
         if all(one.kind == "name" for one in found):
-            named = listing(one.value for one in found[:_EVIDENCE_MAX])
+            named = listing(one.value for one in found[:MAX_EVIDENCE])
             return VerificationResult.abstain(
                 f"names that are in no source: {named}", hint=f"{UNKNOWN_NAMES} {named}.", verifier=self.name, evidence=_evidence(found)
             )
@@ -241,7 +239,7 @@ class GroundingVerifier(Verifier):
         return [_Finding(_MISPLACED, place, str(leaf)) for leaf in wrong]
 
     def _reject(self, found: list[_Finding]) -> VerificationResult:
-        named = listing(map(str, found[:_EVIDENCE_MAX]))
+        named = listing(map(str, found[:MAX_EVIDENCE]))
         return VerificationResult.fail(
             ErrorType.HALLUCINATION,
             hint=f"{CORRECTION_HINTS[ErrorType.HALLUCINATION]} {UNSUPPORTED} {named}.",
@@ -252,7 +250,7 @@ class GroundingVerifier(Verifier):
 
 
 def _evidence(found: list[_Finding]) -> tuple[str, ...]:
-    return tuple(evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value) for one in found[:_EVIDENCE_MAX])
+    return tuple(evidence_line(f"{one.kind} at {one.at}" if one.at else one.kind, one.value) for one in found[:MAX_EVIDENCE])
 
 
 _OWN_PART = re.compile(

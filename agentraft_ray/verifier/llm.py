@@ -28,7 +28,18 @@ from agentraft_ray.providers import (
     secrets_of,
 )
 from agentraft_ray.providers.models import traits_of
-from agentraft_ray.taxonomy import FREE, Advice, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import (
+    FREE,
+    MAX_EVIDENCE,
+    MAX_HINT_CHARS,
+    Advice,
+    Cost,
+    ErrorType,
+    FaultKind,
+    VerdictKind,
+    VerificationResult,
+    VerifierFault,
+)
 from agentraft_ray.tracebacks import described
 from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
@@ -44,11 +55,9 @@ __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
 CompleteFunction = Callable[[str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"]
 
-_TEXT_CHARS_MAX = Limits().max_hint_chars
 _REASON_CHARS_MAX = 500
 _DEADLINE_S = Limits().verifier_timeout_s
 _ANSWERS_BY = 0.98
-_EVIDENCE_MAX = Limits().max_evidence
 _IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
 _LONG_CHARS = 100_000  # what is longer is made visible in a thread
 
@@ -201,7 +210,7 @@ class LLMVerifier(ThresholdVerifier):
                 return self._not_passed(judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)})
             lowest = min(lowest, judgement.confidence)
             said.append(judgement.reasoning)
-        return VerificationResult.ok(confidence=lowest, reasoning=" ".join(said)[:_TEXT_CHARS_MAX], evidence=notes, **facts)
+        return VerificationResult.ok(confidence=lowest, reasoning=" ".join(said)[:MAX_HINT_CHARS], evidence=notes, **facts)
 
     async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
         """The question and the windows of the output; in a thread where that reads the store or takes its time."""
@@ -266,9 +275,9 @@ class LLMVerifier(ThresholdVerifier):
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
             reasoning = f"passed with a confidence of {judgement.confidence}, under {self._threshold}. {judgement.reasoning}"
-            return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:_TEXT_CHARS_MAX], **facts)
+            return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:MAX_HINT_CHARS], **facts)
         return VerificationResult.fail(
-            judgement.error_type, hint=_cut(judgement.hint), reasoning=judgement.reasoning[:_TEXT_CHARS_MAX], **facts
+            judgement.error_type, hint=_cut(judgement.hint), reasoning=judgement.reasoning[:MAX_HINT_CHARS], **facts
         )
 
     @property
@@ -293,11 +302,11 @@ def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
     """Return evidence for each part of the output that the model's hint quotes."""
     phrases = _IN_QUOTES.findall(judgement.hint or "") if isinstance(judgement, Judgement) else []
     values = (quoted(phrase, text=output, start=output.index(phrase)) for phrase in dict.fromkeys(phrases) if phrase in output)
-    return tuple(evidence_line("named by the model", value) for value in values)[:_EVIDENCE_MAX]
+    return tuple(evidence_line("named by the model", value) for value in values)[:MAX_EVIDENCE]
 
 
 def _cut(hint: str | None) -> str | None:
-    return hint[:_TEXT_CHARS_MAX] if hint else None
+    return hint[:MAX_HINT_CHARS] if hint else None
 
 
 def detect(environ: Mapping[str, str]) -> Verifier | None:

@@ -15,9 +15,8 @@ from typing import Any
 from agentraft_ray.blocking import in_thread, is_async
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.extras import require_extra
-from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.values.instances import json_like
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
 from agentraft_ray.verifier.content import fields_of, structured
@@ -26,7 +25,6 @@ from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quot
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 
-_EVIDENCE_MAX = Limits().max_evidence
 _NUMBERS = (int, float, Decimal)
 _TEXTS = (dt.date, dt.time, dt.timedelta, uuid.UUID, PurePath, Enum)
 _RELATIVE_TOLERANCE = 1e-9  # the last digits of a float depend on the order of the additions
@@ -91,7 +89,7 @@ class RecomputeVerifier(Verifier):
             places = [] if same is True else ["the output"]
         else:
             output = request.output if isinstance(expected, str) else _read(request.output, expected)
-            places = list(islice(_differences(expected, output), _EVIDENCE_MAX))
+            places = list(islice(_differences(expected, output), MAX_EVIDENCE))
         if not places:
             return VerificationResult.ok(reasoning="recomputed and equal", verifier=self._name)
         named = listing(places)

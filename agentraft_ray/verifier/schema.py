@@ -16,9 +16,8 @@ import msgspec
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import importing_extra, install_command
-from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
 from agentraft_ray.values.annotations import classes_within, field_types, is_typed_dict, parts_of
 from agentraft_ray.values.fitting import Fitting, is_multiple
 from agentraft_ray.values.instances import IS_MISSING, Misfit, is_data_class
@@ -28,7 +27,6 @@ from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted
 
 __all__ = ["SchemaVerifier"]
 
-_EVIDENCE_MAX = Limits().max_evidence
 _STRUCTURE_KEYS = frozenset(("properties", "required", "items", "prefixItems", "additionalProperties", "$ref", "allOf"))
 _ANNOTATIONS = frozenset(("$schema", "$id", "$defs", "$comment", "title", "description", "default", "examples"))
 _WRAPPERS = ("json_schema", "schema", "function", "input_schema", "inputSchema", "parameters", "response_schema", "responseSchema")
@@ -127,7 +125,7 @@ class SchemaVerifier(Verifier):
 
     def _reject(self, flaws: list[_Flaw]) -> VerificationResult:
         error_type = ErrorType.INCOMPLETE if all(flaw.missing for flaw in flaws) else ErrorType.FORMAT
-        said = [str(flaw) for flaw in flaws[:_EVIDENCE_MAX]]
+        said = [str(flaw) for flaw in flaws[:MAX_EVIDENCE]]
         more = f" (and {len(flaws) - len(said)} more)" if len(flaws) > len(said) else ""
         return VerificationResult.fail(
             error_type,

@@ -43,3 +43,8 @@ async def start(spec: StoreSpec) -> AsyncIterator[Start]:
 @pytest.fixture
 async def cluster(start: Start) -> LocalCluster:
     return await start()
+
+
+@pytest.fixture(autouse=True)
+def short_waits(fast_polling: None) -> None:
+    """Shorten the waits of every test in this folder."""

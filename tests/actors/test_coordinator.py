@@ -25,7 +25,7 @@ from agentraft_ray.verifier import CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.actors.conftest import Start
 from tests.actors.hosted import Damaged
-from tests.actors.local_cluster import LIMITS, QUICK, LocalCluster, until
+from tests.actors.local_cluster import QUICK, LocalCluster, until
 
 pytestmark = pytest.mark.server
 
@@ -369,7 +369,7 @@ async def test_a_waiting_run_that_another_process_has_ended_is_over_for_its_clie
         return []  # whoever ended the run has taken the command
 
     monkeypatch.setattr(cluster.actor(cluster.coordinators[0]).store, "inbox", empty)
-    assert await Client(client.store, limits=cluster.limits).cancel("run")
+    assert await Client(client.store).cancel("run")
     assert (await client.result(subscriber)).status == "cancelled"
     await cluster.check("run", outcome="cancelled")
 
@@ -382,7 +382,7 @@ async def test_two_clusters_that_wait_for_one_run_do_not_take_it_from_each_other
     await clients[0].run(compiled, "run", until_waiting=True)
     followers = [await client.submit(compiled, "run") for client in clients]
     await until(lambda: all(cluster.actor(cluster.coordinators[0]).manager.holds("run") for cluster in clusters), "both wait")
-    await asyncio.sleep(10 * LIMITS.inbox_poll_s)
+    await asyncio.sleep(0.2)
     claims = [record for record, _ in await clusters[0].records("run") if isinstance(record, OwnerClaimed)]
     assert len(claims) <= 4
     await clients[0].decide("run", "approve", "draft")

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import ErrorType, InMemoryCheckpointStore, Limits, MockVerifier, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray import ErrorType, InMemoryCheckpointStore, MockVerifier, RedisCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.codec import decode_output
@@ -194,7 +194,9 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
 @pytest.mark.server
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("size", [1, 5_000], ids=["inline", "blobs"])
-async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | None, size: int) -> None:
+async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
+
     async def looks(ctx: StepContext) -> Any:
         return [len(ctx.outputs[name]) for name in "aed"], ctx.task.inputs, len(ctx.outputs)
 
@@ -202,7 +204,7 @@ async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | 
         return ctx.outputs["a"][0], ctx.task.goal
 
     names = {"f": looks, "g": sync}
-    of = compiled([*steps(size)[:5], *(Step(name, fn) for name, fn in names.items())], limits=Limits(max_inline_bytes=2_000))
+    of = compiled([*steps(size)[:5], *(Step(name, fn) for name, fn in names.items())])
     await finished(store, of, encryption_key=key, limits=of.limits)
     async with at_work(of, store, encryption_key=key) as client:
         reply = await client.ask(client.work(5, task=None, parents=((4, None),)))

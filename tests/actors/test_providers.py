@@ -76,7 +76,10 @@ async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cl
     assert any(isinstance(record, OutputProposed) for record in records)
 
 
-async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries_first(start: Start, model: ModelServer) -> None:
+async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries_first(
+    start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     gate, under_way, most = asyncio.Event(), [0], [0]
 
     async def script(asked: Asked) -> Reply:
@@ -90,7 +93,7 @@ async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries
 
     model.script = script
     # On a busy machine, a lost lease or a late ping would repeat verdicts.
-    limits, timings = replace(WAITS, verifier_hold_s=0.0, lease_ttl_s=60.0), replace(QUICK, stall_s=60.0)
+    limits, timings = replace(WAITS, lease_ttl_s=60.0), replace(QUICK, stall_s=60.0)
     cluster = await start(verifiers=2, limits=limits, timings=timings)
     client = await cluster.client()
     compiled = client.host([draft()], judged_by(model, "limited"))
@@ -110,11 +113,14 @@ async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries
 
 
 @pytest.mark.parametrize(("times", "status"), [(3, "succeeded"), (1_000_000, "waiting")])
-async def test_a_run_is_given_back_when_short_waits_have_no_end(start: Start, times: int, status: str) -> None:
+async def test_a_run_is_given_back_when_short_waits_have_no_end(
+    start: Start, times: int, status: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     failure = VerifierFault(FaultKind.RATE_LIMITED, "slow down", "p:m", retry_after_s=0.02)
     asked = itertools.count()
     limited = CallableVerifier(lambda _: next(asked) >= times or VerificationResult.fault("slow down", failure=failure))
-    cluster = await start(limits=replace(LIMITS, verifier_hold_s=0.0, verifier_timeout_s=0.5))
+    cluster = await start(limits=replace(LIMITS, verifier_timeout_s=0.5))
     client = await cluster.client()
     async with asyncio.timeout(10):
         result = await client.run(client.host([draft()], limited, outage_timeout_s=0.5), "run", until_waiting=True)
@@ -192,6 +198,7 @@ async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(start: 
 async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     monkeypatch.setattr("agentraft_ray.breaker.scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s)
     gate = asyncio.Event()
 
@@ -203,7 +210,7 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
         return Reply(verdict=PASS)
 
     model.script = script
-    cluster = await start(verifiers=1, limits=replace(WAITS, verifier_hold_s=0.0))
+    cluster = await start(verifiers=1, limits=WAITS)
     client = await cluster.client()
     compiled = client.host([draft()], judged_by(model, "limited", PROVIDER_LIMITS))
     run = await client.submit(compiled, "run")

@@ -500,7 +500,7 @@ async def test_a_waiting_run_whose_claim_a_failover_has_lost_is_not_begun_again(
     assert (await client.run(compiled, "run", until_waiting=True)).status == "waiting"
     lost = len(await cluster.records("run")) - 1
     await _rewind(open_store(spec), "run", lost, is_claimed=False)
-    await asyncio.sleep(10 * LIMITS.inbox_poll_s)
+    await asyncio.sleep(0.2)
     result = await client.run(compiled, "run", until_waiting=True)
     assert result.waiting_for[0].startswith("rewound:"), result
     assert cluster.tally.count("a") == 1

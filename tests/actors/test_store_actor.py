@@ -35,13 +35,13 @@ def test_an_error_keeps_its_class_and_one_of_an_unknown_class_is_a_failure_of_th
 
 
 def test_a_spec_is_plain_data_and_says_which_limits_differ() -> None:
-    spec = StoreSpec.embedded("data", prefix="p", durability="memory", limits=Limits(max_batch_runs=7))
+    spec = StoreSpec.embedded("data", prefix="p", durability="memory", limits=Limits(retention_s=7))
     assert decode(encode(spec), StoreSpec) == spec
-    assert spec.limits == {"max_batch_runs": 7}
-    assert limits_of(spec) == Limits(max_batch_runs=7)
+    assert spec.limits == {"retention_s": 7}
+    assert limits_of(spec) == Limits(retention_s=7)
     assert spec.place.startswith("/"), "another process has another working directory"
     store = open_store(spec)
-    assert (store.keys.prefix, store.durability, store.limits) == ("p", "memory", Limits(max_batch_runs=7))
+    assert (store.keys.prefix, store.durability, store.limits) == ("p", "memory", Limits(retention_s=7))
     assert "secret" not in repr(StoreSpec.server("redis://user:secret@host"))
     with pytest.raises(InvalidConfig, match="no_such_limit"):
         limits_of(msgspec.structs.replace(spec, limits={"no_such_limit": 1}))

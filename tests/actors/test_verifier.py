@@ -12,7 +12,6 @@ import pytest
 from agentraft_ray import (
     ErrorType,
     InMemoryCheckpointStore,
-    Limits,
     MockVerifier,
     RulesVerifier,
     Step,
@@ -200,15 +199,15 @@ async def test_a_tier_above_gives_the_second_opinion() -> None:
 
 
 @pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
-async def test_suspects_tasks_and_ancestors_are_read_from_the_store(max_inline_bytes: int) -> None:
+async def test_suspects_tasks_and_ancestors_are_read_from_the_store(max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes)
+
     async def looks(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning=f"{request.output[:6]} {request.task.goal} {[output[:6] for _, output in request.history]}")
 
-    store, limits = InMemoryCheckpointStore(), Limits(max_inline_bytes=max_inline_bytes)
+    store = InMemoryCheckpointStore()
     here = await client(By(looks), store)
-    assert (
-        await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier(), limits=limits).run(Task("its goal", id="run"))
-    ).success
+    assert (await wrap(here.compiled.pipeline, store=store, verifier=RulesVerifier()).run(Task("its goal", id="run"))).success
     records = [decode_record(stored) for stored in await store.read("run")]
     position = max(place for place, record in enumerate(records) if isinstance(record, StepCommitted))
     data = encode_output("second " * 400)

@@ -385,7 +385,7 @@ async def test_outputs_that_cannot_be_stored_are_values() -> None:
     async def typed(ctx: StepContext) -> Any:
         return {"bad": object()} if ctx.attempt else "x" * 2_000
 
-    async with at_work(compiled([Step("a", typed)]), max_payload_bytes=1_000) as client:
+    async with at_work(compiled([Step("a", typed)], limits=Limits(max_payload_bytes=1_000))) as client:
         large, odd = await client.ask(client.work()), await client.ask(client.work(attempt=1))
         assert isinstance(large, StepRaised)
         assert isinstance(odd, StepRaised)

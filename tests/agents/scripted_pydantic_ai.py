@@ -10,7 +10,7 @@ from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, Text
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
 from pydantic_ai.usage import RequestUsage
 
-from agentraft_ray import Coordinator, Limits, Pipeline, RunResult, Step, Task, wrap
+from agentraft_ray import Coordinator, Pipeline, RunResult, Step, Task, wrap
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing.crashes import CrashingHost, Reviewer
 from agentraft_ray.verifier import CallableVerifier
@@ -59,7 +59,7 @@ def scripted(log: list[Any], *replies: Reply) -> FunctionModel:
 
 def coordinator_of(step: StepFunction, store: Any = "memory", verify: Callable[[Any], Any] = lambda _: True, **options: Any) -> Coordinator:
     pipeline = Pipeline([Step("agent", step)])
-    return wrap(pipeline, store=store, verifier=CallableVerifier(verify), limits=Limits(inbox_poll_s=0.01), **options)
+    return wrap(pipeline, store=store, verifier=CallableVerifier(verify), **options)
 
 
 async def run_step(step: StepFunction, answer: Reviewer | None = None, task: Task = TASK, **options: Any) -> RunResult:

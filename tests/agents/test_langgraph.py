@@ -43,7 +43,7 @@ from langgraph.types import CachePolicy, Command, Interrupt, RetryPolicy, Send, 
 from openai import AsyncOpenAI, OpenAI
 from pydantic import BaseModel, field_validator
 
-from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.crashes import CrashingHost
@@ -143,7 +143,7 @@ def step_of(graph: Any, **options: Any) -> Any:
 
 def coordinator_of(step: Any, check: Callable[[Any], VerificationResult] | None = None) -> Any:
     verifier = CallableVerifier(check or (lambda _: VerificationResult.ok()))
-    options = {"prices": {"main": Price(input=1, output=2)}, "limits": Limits(inbox_poll_s=0.01)}
+    options = {"prices": {"main": Price(input=1, output=2)}}
     return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, **options)
 
 

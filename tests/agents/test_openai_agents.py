@@ -21,7 +21,7 @@ from agentraft_ray import ErrorType, Pipeline, RunResult, Step, StepContext, Tas
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.limits import Limits, Price
+from agentraft_ray.limits import Price
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.protocol import outage
 from agentraft_ray.testing.crashes import CrashingHost
@@ -89,8 +89,8 @@ def reject_first(request: VerifyInput) -> VerificationResult:
 
 
 def maker(step: StepFunction, verify: Callable[..., Any] = accept, **options: Any) -> Callable[[Any], Any]:
-    pipeline, limits = Pipeline([Step("agent", step)]), Limits(inbox_poll_s=0.01)
-    return lambda store: wrap(pipeline, verifier=CallableVerifier(verify), store=store, limits=limits, **options)
+    pipeline = Pipeline([Step("agent", step)])
+    return lambda store: wrap(pipeline, verifier=CallableVerifier(verify), store=store, **options)
 
 
 async def run(step: StepFunction, verify: Callable[..., Any] = accept, task: Task | None = None, **options: Any) -> RunResult:

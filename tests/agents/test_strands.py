@@ -31,7 +31,7 @@ from strands.tools import ToolProvider
 from strands.tools.mcp import MCPClient
 from strands.vended_interventions.hitl import HumanInTheLoop
 
-from agentraft_ray import ErrorType, Limits, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.agents import current_step, strands
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.protocol import outage
@@ -81,8 +81,7 @@ def agent_of(model: Any, *tools: Any, role: str = "main", **options: Any) -> Age
 
 def coordinator_of(step: Any, check: Callable[[Any], VerificationResult] | None = None) -> Any:
     verifier = CallableVerifier(check or (lambda _: VerificationResult.ok()))
-    limits = Limits(inbox_poll_s=0.01)
-    return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, prices=PRICES, limits=limits)
+    return lambda store: wrap(Pipeline([Step("agent", step)]), verifier=verifier, store=store, prices=PRICES)
 
 
 async def run(step: Any, *answers: str, check: Any = None, task: Task | None = None) -> RunResult:

@@ -31,7 +31,6 @@ async def _made(ctx: StepContext) -> str:
 
 
 moving = Pipeline([Step(f"step-{number}", _made) for number in range(STEPS)], name="moving")
-_LIMITS = Limits()
 
 
 def main() -> None:
@@ -44,8 +43,8 @@ def main() -> None:
 
 
 async def _serve(runs: int, records_per_s: float) -> None:
-    store = InMemoryCheckpointStore(limits=_LIMITS)
-    client = Client(store, limits=_LIMITS)
+    store = InMemoryCheckpointStore()
+    client = Client(store)
     await _admit(store, runs)
     settings = made(ServeSettings, requests_per_s=100_000)
 
@@ -63,7 +62,7 @@ async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
     logs, plan = RunLogs(store, NoCipher()), plan_of_pipeline(moving, RulesVerifier(), RunSettings())
     for number in range(runs):
         run_id = f"run-{number:05}"
-        digest, stored, state = logs.admission(run_id, task_record(Task(f"goal {number}", id=run_id), _LIMITS), plan)
+        digest, stored, state = logs.admission(run_id, task_record(Task(f"goal {number}", id=run_id), Limits()), plan)
         await store.admit(run_id, digest, stored, state.head)
 
 
@@ -75,7 +74,7 @@ async def _move(store: InMemoryCheckpointStore, client: Client, records_per_s: f
             client.change_feed.moved(event.run_id)
 
     async with (
-        wrap(moving, verifier=RulesVerifier(), store=store, limits=_LIMITS, on_event=note) as coordinator,
+        wrap(moving, verifier=RulesVerifier(), store=store, on_event=note) as coordinator,
         asyncio.TaskGroup() as group,
     ):
         last, due, number = time.monotonic(), 0.0, 0

@@ -18,7 +18,9 @@ from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from tests.providers.asking import verifier
 
-QUICK = Limits(verifier_retry_delay_s=0.001, inbox_poll_s=0.005, verifier_park_retry_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+QUICK = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
 
 
 class Steps:
@@ -97,21 +99,22 @@ async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_whe
     assert (steps.ran, len(server.asked)) == ([0], 2)
 
 
-async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: ModelServer) -> None:
+async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.02))
     steps = Steps()
-    limits = Limits(verifier_hold_s=0.0)
     async with asyncio.timeout(20):
-        result = await steps.coordinator(server, limits=limits, outage_timeout_s=0.1).run(Task("t", id="run"))
+        result = await steps.coordinator(server, outage_timeout_s=0.1).run(Task("t", id="run"))
     assert (result.status, result.error_kind) == ("waiting", "VerifierUnavailable")
     assert result.resume_at is not None
     assert (steps.ran, len(server.asked) > 1) == ([0], True)
 
 
-async def test_a_submitted_run_continues_by_itself(server: ModelServer) -> None:
+async def test_a_submitted_run_continues_by_itself(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
-    limits = Limits(verifier_hold_s=0.0, verifier_wait_s=0.01, inbox_poll_s=0.005, verifier_park_retry_s=3600.0)
+    limits = Limits(verifier_wait_s=0.01, verifier_park_retry_s=3600.0)
     async with steps.coordinator(server, limits=limits) as coordinator:
         handle = await coordinator.submit(Task("t", id="run"))
         async with asyncio.timeout(20):
@@ -120,11 +123,11 @@ async def test_a_submitted_run_continues_by_itself(server: ModelServer) -> None:
     assert (steps.ran, len(server.asked)) == ([0], 2)
 
 
-async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(server: ModelServer) -> None:
+async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(*[limited(0.02)] * 6, Reply(verdict=PASS))
     steps = Steps()
-    limits = Limits(verifier_hold_s=0.0)
-    result = await steps.coordinator(server, limits=limits).run(Task("t", id="run"))
+    result = await steps.coordinator(server).run(Task("t", id="run"))
     assert result.success
     records = await steps.records("run")
     assert sum(isinstance(record, RunParked) for record in records) == 1

@@ -33,7 +33,7 @@ async def test_runs_wait_for_a_provider_that_limits_us_and_go_on(cluster: Cluste
     async with ModelServer(script) as server:
         verifier = TieredVerifier(l2=LLMVerifier.openai(model="limited", base_url=server.base_url("openai")))
         pipeline = Pipeline([Step("draft", draft, goal="Write a draft", criticality=Criticality.HIGH)], name="limited")
-        coordinator = wrap(pipeline, verifier=verifier, cluster=cluster, limits=Limits(verifier_hold_s=0.0))
+        coordinator = wrap(pipeline, verifier=verifier, cluster=cluster, limits=Limits(max_verifier_faults=1))
         runs = (coordinator.run(Task(city, id=f"limited-{city}-{time.time_ns()}")) for city in CITIES)
         first = asyncio.create_task(next(runs))
         while not asked:

@@ -12,7 +12,6 @@ from agentraft_ray import (
     AgentRaftError,
     Coordinator,
     InMemoryCheckpointStore,
-    Limits,
     Pipeline,
     RulesVerifier,
     Step,
@@ -26,7 +25,8 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.runtime import command_queue
 from agentraft_ray.runtime.commands import cancel_command
 
-LIMITS = Limits(inbox_poll_s=0.002, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
 WAIT_S = 60
 
 
@@ -37,7 +37,7 @@ async def work(ctx: StepContext) -> str:
 
 
 def coordinator_for(store: InMemoryCheckpointStore, step: Callable[..., Any] = work, *, needs_approval: bool = True) -> Coordinator:
-    return wrap(Pipeline([Step("work", step, needs_approval=needs_approval)]), store=store, verifier=RulesVerifier(), limits=LIMITS)
+    return wrap(Pipeline([Step("work", step, needs_approval=needs_approval)]), store=store, verifier=RulesVerifier())
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -146,13 +146,15 @@ async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
     assert calls == ["r"]
 
 
-async def test_close_leaves_no_task_when_the_store_hangs() -> None:
+async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 0.01)
+    monkeypatch.setattr("agentraft_ray.runtime.manager._MAX_APPEND_RUNS", 1)
+
     class HangingStore(InMemoryCheckpointStore):
         async def append(self, entry: AppendEntry) -> Answer:
             return await asyncio.Future()
 
-    limits = Limits(drain_s=0.01, max_batch_runs=1)
-    async with asyncio.timeout(WAIT_S), wrap(Pipeline([work]), store=HangingStore(), limits=limits) as coordinator:
+    async with asyncio.timeout(WAIT_S), wrap(Pipeline([work]), store=HangingStore()) as coordinator:
         for number in range(8):
             await coordinator.submit(Task("slow", id=f"r{number}"))
     assert not [task for task in asyncio.all_tasks() if "_append" in repr(task)]

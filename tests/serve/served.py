@@ -32,7 +32,7 @@ from agentraft_ray.serve.services import Host, LocalHost, ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
 
-LIMITS = Limits(inbox_poll_s=0.02, drain_s=0.5, lease_ttl_s=2.0)
+LIMITS = Limits(lease_ttl_s=2.0)
 HERE = "tests.serve.served"
 _NO_AUTHORITIES = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # else each client loads all certificates, which plain HTTP does not need
 
@@ -202,7 +202,7 @@ async def served(
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        client = Client(kept, limits=LIMITS)
+        client = Client(kept)
         client.change_feed._update_s = client.change_feed._scan_s = 0.02
         offers = {name: load_reference(one.path, one.verifier, one.run_settings()) for name, one in chosen.pipelines.items()}
         host: Host = LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s) if drives else ReadOnlyHost()

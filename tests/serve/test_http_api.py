@@ -312,7 +312,7 @@ async def test_a_server_without_pipelines_leaves_decisions_to_who_drives_the_run
         {},
         {"on_breaker_open": "park", "max_retries": 1, "keep_rejected": True},
         {"budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)), "max_rollback_depth": 0},
-        {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3, max_inline_bytes=1_000))},
+        {"config": AgentRaftConfig(retry=RetryPolicy(3, 0.5), limits=replace(LIMITS, max_rollbacks=3))},
     ],
     ids=["defaults", "patient", "within a budget", "with limits"],
 )
@@ -714,7 +714,7 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(monk
         refused(answers[3], 429, "too-many")
         assert int(answers[3].headers["retry-after"]) > 100
     async with served(max_runs=1) as server:
-        await server.submit("memo", run_id="r")
+        await server.submit("slow", run_id="r")
         answer = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"})
         assert "submit again" in refused(answer, 503, "store-unavailable")
         assert answer.headers["retry-after"] == "1"

@@ -28,9 +28,9 @@ from agentraft_ray.identity import digest, digest_of_parts
 from agentraft_ray.runtime.definitions import document_name
 from tests.store.servers import TestServer, running
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("fast_polling")]
 
-QUICK = Limits(store_wait_s=3.0, lease_ttl_s=1.0, inbox_poll_s=0.02, drain_s=1.0)
+QUICK = Limits(store_wait_s=3.0, lease_ttl_s=1.0)
 KEY = bytes(range(32))
 SECRET = "the secret of the board"
 
@@ -100,9 +100,11 @@ async def test_the_embedded_store_needs_nothing_but_a_directory(tmp_path: Path, 
     assert calls == ["a", "b", "c"]
 
 
-async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server_behind(tmp_path: Path) -> None:
-    limits = Limits(max_result_steps=1)  # the steps of a longer run are read from its log when they are used
-    async with wrap(chain([]), store=tmp_path / "home", limits=limits) as coordinator:
+async def test_a_result_that_is_read_after_its_store_was_closed_leaves_no_server_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 1)
+    async with wrap(chain([]), store=tmp_path / "home") as coordinator:
         result = await coordinator.run(Task("t"))
     server = EmbeddedServer(tmp_path / "home")
     await until(lambda: server.pid is None, "the server has ended with its last user")
@@ -158,7 +160,7 @@ async def test_an_encrypted_run_leaves_no_plain_text_on_the_server(own_server: T
     store = RedisCheckpointStore(own_server.url, limits=QUICK)
     async with wrap(pipeline, store=store, limits=QUICK, encryption_key=KEY) as first:
         assert (await first.run(Task(SECRET, more, id="r"))).waiting_for == (f"approval:{SECRET}",)
-        client = Client(store, EncryptingCipher(KEY), QUICK)
+        client = Client(store, EncryptingCipher(KEY))
         await client.deny("r", SECRET, by=SECRET, note=SECRET)
         assert (await first.resume("r")).status == "waiting"
         await first.approve("r", SECRET)
@@ -213,7 +215,7 @@ async def test_a_server_that_cannot_be_reached_fails_the_run_as_a_value() -> Non
 async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0, inbox_poll_s=0.02)) as one:
+    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=20.0)) as one:
         work = asyncio.create_task(one.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -229,7 +231,7 @@ async def test_a_run_continues_when_its_server_comes_back(own_server: TestServer
 async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(own_server: TestServer) -> None:
     calls: list[str] = []
     gate = asyncio.Event()
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, inbox_poll_s=0.02, lease_ttl_s=1.0)) as one:
+    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, lease_ttl_s=1.0)) as one:
         work = asyncio.create_task(one.run(Task("t", id="r")))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -249,7 +251,7 @@ async def test_a_run_whose_server_stays_away_fails_as_a_value_and_resumes_later(
 async def test_a_submitted_run_whose_server_stays_away_ends_as_a_value(own_server: TestServer) -> None:
     gate = asyncio.Event()
     calls: list[str] = []
-    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5, inbox_poll_s=0.02)) as one:
+    async with coordinator(own_server, chain(calls, b=gate), limits=Limits(store_wait_s=0.5)) as one:
         handle = await one.submit(Task("t", id="r"))
         await until(lambda: "b" in calls, "b runs")
         own_server.kill()
@@ -384,7 +386,7 @@ async def work(ctx):
     return f"{ctx.step_name} after {list(ctx.outputs)}"
 
 pipeline = Pipeline([Step(name, work) for name in "abc"])
-limits = Limits(lease_ttl_s=1.0, inbox_poll_s=0.02)
+limits = Limits(lease_ttl_s=1.0)
 result = wrap(pipeline, store=sys.argv[1], limits=limits).run_sync(Task("t", id="r"))
 print(result.output)
 """
@@ -513,7 +515,9 @@ async def test_redis_url_selects_the_durable_store(server: TestServer, monkeypat
             await two.result("r")
 
 
-async def test_outputs_that_left_memory_are_read_back_from_the_server(server: TestServer) -> None:
+async def test_outputs_that_left_memory_are_read_back_from_the_server(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 1)
+
     def in_a_thread(ctx: StepContext) -> list[str]:
         return [ctx.step_name, *(output[0] for output in ctx.outputs.values())]
 
@@ -521,7 +525,7 @@ async def test_outputs_that_left_memory_are_read_back_from_the_server(server: Te
         return in_a_thread(ctx)
 
     pipeline = Pipeline([Step(name, in_a_thread if name in "ac" else on_the_loop) for name in "abcd"])
-    async with coordinator(server, pipeline, limits=Limits(max_cached_outputs_bytes=1), encryption_key=KEY) as one:
+    async with coordinator(server, pipeline, encryption_key=KEY) as one:
         assert (await one.run(Task("t"))).output == ["d", "a", "b", "c"]
 
 

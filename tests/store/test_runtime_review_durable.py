@@ -16,9 +16,9 @@ from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.errors import LogRewound
 from tests.store.servers import TestServer, running
 
-pytestmark = pytest.mark.server
+pytestmark = [pytest.mark.server, pytest.mark.usefixtures("fast_polling")]
 
-QUICK = Limits(store_wait_s=3.0, lease_ttl_s=1.0, inbox_poll_s=0.02, drain_s=1.0)
+QUICK = Limits(store_wait_s=3.0, lease_ttl_s=1.0)
 KEY = bytes(range(32))
 
 
@@ -89,7 +89,7 @@ async def test_a_log_lost_between_two_epochs_is_a_rewind_and_no_unknown_run(serv
 async def test_a_submitted_run_waits_out_a_server_that_is_away_while_it_waits(caplog: pytest.LogCaptureFixture) -> None:
     with running(find_server().path) as server:
         scene = Asked(server)
-        async with wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3, inbox_poll_s=0.02)) as one, asyncio.timeout(30):
+        async with wrap(scene.pipeline, store=server.url, limits=Limits(store_wait_s=0.3)) as one, asyncio.timeout(30):
             handle = await one.submit(Task("t", id="r"))
             while (await handle.status()).status != "waiting":
                 await asyncio.sleep(0.02)
@@ -137,15 +137,18 @@ class Reads(Verifier):
 
 
 @pytest.mark.parametrize("key", [None, KEY])
-async def test_parents_and_results_are_read_without_blocking_the_loop(server: TestServer, key: bytes | None) -> None:
+async def test_parents_and_results_are_read_without_blocking_the_loop(
+    server: TestServer, key: bytes | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 0)
+
     async def work(ctx: StepContext) -> str:
         parent = {"b": "a", "c": "b"}.get(ctx.step_name)
         return (ctx.outputs[parent][:10] if parent else "") + ctx.step_name * 70_000
 
     store = LoopNeverBlocks(server.url)
     pipeline = Pipeline([Step(name, work) for name in "abc"])
-    limits = Limits(max_cached_outputs_bytes=0)
-    async with wrap(pipeline, store=store, verifier=Reads(), encryption_key=key, limits=limits) as one:
+    async with wrap(pipeline, store=store, verifier=Reads(), encryption_key=key) as one:
         result = await one.run(Task("t", id="r"))
         assert result.success, result.error
         assert (await one.result("r")).output == result.output

@@ -43,9 +43,15 @@ class TestRedisStore(StoreConformance):
             return [key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())]
 
 
+def limit_inboxes(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    for module in ("group_commit", "memory", "redis"):
+        monkeypatch.setattr(f"agentraft_ray.checkpoint.{module}.MAX_INBOX", size)
+
+
 @pytest.fixture
-async def store(server: TestServer) -> AsyncIterator[RedisCheckpointStore]:
-    made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5, max_inbox=4))
+async def store(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RedisCheckpointStore]:
+    limit_inboxes(monkeypatch, 4)
+    made = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=5))
     await made.open()
     yield made
     await made.close()
@@ -165,9 +171,8 @@ class Twins:
 @settings(max_examples=30)
 def test_the_script_and_the_table_give_the_same_answers(server: TestServer, steps: list[dict[str, Any]]) -> None:
     async def run() -> None:
-        limits = Limits(max_inbox=2)
-        real = RedisCheckpointStore(server.url, limits=limits)
-        twins = Twins(real, InMemoryCheckpointStore(limits=limits))
+        real = RedisCheckpointStore(server.url)
+        twins = Twins(real, InMemoryCheckpointStore())
         for run in ("r0", "r1"):
             await twins.run({"op": "admit", "run": run, "token": OwnerToken(1, "a")}, 0)
         for number, step in enumerate(steps):
@@ -175,7 +180,9 @@ def test_the_script_and_the_table_give_the_same_answers(server: TestServer, step
         await real.close()
 
     server.flush()
-    asyncio.run(run())
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        limit_inboxes(monkeypatch, 2)
+        asyncio.run(run())
 
 
 # --- keys that are not ours ------------------------------------------------------------------------------------------------
@@ -454,8 +461,13 @@ async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointSt
     await asyncio.gather(*writers)
 
 
-async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alone(server: TestServer) -> None:
-    store = RedisCheckpointStore(server.url, limits=Limits(max_queued_appends=10, max_batch_runs=4, max_batch_bytes=300))
+async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alone(
+    server: TestServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_BATCH_BYTES", 300)
+    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_BATCH_RUNS", 4)
+    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_QUEUED_APPENDS", 10)
+    store = RedisCheckpointStore(server.url)
     pens = await asyncio.gather(*(admitted(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])
     answers = await asyncio.gather(*(store.append_many([pen.entry(b"x" * 100) for pen in part]) for part in parts))

@@ -27,7 +27,9 @@ from agentraft_ray import (
 )
 from agentraft_ray.errors import ApprovalDenied, RunCancelled, RunNotFound, RunWaiting
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(lease_ttl_s=2.0)
 
 
 class Scene:

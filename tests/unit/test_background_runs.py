@@ -12,7 +12,9 @@ from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.records import RunParked
 from agentraft_ray.runtime.run_log import append_entry
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(lease_ttl_s=2.0)
 
 
 class Gated:
@@ -21,7 +23,7 @@ class Gated:
     def __init__(self) -> None:
         self.calls: list[tuple[str, str]] = []
         self.store = InMemoryCheckpointStore(limits=QUICK)
-        self.client = Client(self.store, limits=QUICK)
+        self.client = Client(self.store)
         pipeline = Pipeline([Step("draft", self.step), Step("publish", self.step, needs_approval=True)])
         self.coordinator = wrap(pipeline, store=self.store, limits=QUICK)
         self.other = wrap(pipeline, store=self.store, limits=QUICK)

@@ -29,7 +29,9 @@ from agentraft_ray.client.scoreboard import Scoreboard
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogRewound, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.verifier import CallableVerifier
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(lease_ttl_s=2.0)
 GRAPH = Pipeline(
     [
         Step("read", lambda ctx: f"read {ctx.task.goal}", goal="Read it"),
@@ -71,7 +73,7 @@ async def listed(client: Client, wanted: RunFilter, limit: int = 2) -> list[str]
 
 
 async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: InMemoryCheckpointStore) -> None:
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     failing = chain(store, "failing", verifier=MockVerifier(default=ErrorType.GOAL_DRIFT), failure_threshold=1_000)
     for number in range(3):
         await chain(store).run(Task(f"write memo {number}", id=f"memo-{number}"))
@@ -111,7 +113,7 @@ async def test_a_long_log_is_summed_up_from_its_ends(store: InMemoryCheckpointSt
         return await plain(run_id, start, count)
 
     store.read = counting  # type: ignore[method-assign]
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     summary = await client.summary("long")
     assert (summary.status, summary.committed, summary.steps, summary.records) == ("succeeded", 400, 400, 403)
     assert read == [(0, 1), (383, 20)]
@@ -121,16 +123,16 @@ async def test_a_long_log_is_summed_up_from_its_ends(store: InMemoryCheckpointSt
 
 async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(store: InMemoryCheckpointStore) -> None:
     await chain(store, encryption_key=bytes(32)).run(Task("secret", id="secret"))
-    [run] = (await Client(store, limits=QUICK).page()).runs
+    [run] = (await Client(store).page()).runs
     assert (run.run_id, run.status, run.pipeline) == ("secret", "succeeded", "")
     assert run.error is not None
     assert "give it the key" in run.error
-    [run] = (await Client(store, EncryptingCipher(bytes(32)), QUICK).page()).runs
+    [run] = (await Client(store, EncryptingCipher(bytes(32))).page()).runs
     assert (run.pipeline, run.goal, run.error) == ("chain", "secret", None)
 
 
 async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpointStore) -> None:
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     await chain(store).run(Task("t", id="r"))
     await client.prune()
     calls = [
@@ -161,7 +163,7 @@ async def test_unknown_and_expired_runs_are_told_apart(store: InMemoryCheckpoint
 async def test_a_view_shows_what_a_run_waits_for_its_graph_and_its_steps(store: InMemoryCheckpointStore) -> None:
     budget = Budget(attempts=50, seconds=600)
     await graph(store, budget=budget).run(Task("it", {"n": 1, "raw": b"\x01"}, id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     view = await client.view("r")
     assert (view.status, view.owner_alive, view.waiting_for) == ("waiting", False, ("approval:publish",))
     assert view.inputs == {"n": 1, "raw": {"base64": "AQ=="}}
@@ -192,7 +194,7 @@ async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(store
     block = [Step("a", lambda ctx: 1), Step("b", lambda ctx: 1 / (ctx.lineage + 1), max_errors=0)]
     block[1].fn = lambda ctx: 1 // 0 if ctx.step_name == "b[2]" else 1
     await wrap(Pipeline.repeat(block, 5, name="loop"), store=store, limits=QUICK).run(Task("t", id="r"))
-    view = await Client(store, limits=QUICK).view("r", steps_from=4, steps_count=3)
+    view = await Client(store).view("r", steps_from=4, steps_count=3)
     assert [(node.name, node.committed, node.total, node.status) for node in view.graph] == [
         ("a", 3, 5, "pending"),
         ("b", 2, 5, "failed"),
@@ -203,7 +205,7 @@ async def test_a_view_of_a_repeated_block_has_one_node_for_all_its_repeats(store
 async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     await chain(store, verifier=judge).run(Task("t", id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     whole = await client.timeline("r")
     assert [(entry.kind, entry.step, entry.attempt) for entry in whole.entries] == [
         ("admitted", "", 0),
@@ -229,7 +231,7 @@ async def test_a_timeline_has_one_entry_for_every_record(store: InMemoryCheckpoi
 async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the_time(store: InMemoryCheckpointStore) -> None:
     coordinator = graph(store)
     await coordinator.run(Task("t", id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     seen = []
 
     async def listen(after: str | None) -> list[str | None]:
@@ -259,7 +261,7 @@ async def test_following_a_run_gives_every_event_once_whatever_the_place_and_the
 
 async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     events = client.follow("r")
     async with asyncio.timeout(10):
         while (await anext(events)).type.value != "run_parked":
@@ -276,7 +278,7 @@ async def test_following_a_log_that_is_replaced_says_so(store: InMemoryCheckpoin
 
 
 async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMemoryCheckpointStore) -> None:
-    coordinator, client = graph(store), Client(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     output = await client.output("r", "publish")
     with pytest.raises(AgentRaftError, match="another output"):
@@ -298,7 +300,7 @@ async def test_a_decision_is_about_exactly_the_output_that_was_seen(store: InMem
 
 
 async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_driven_to_its_driver(store: InMemoryCheckpointStore) -> None:
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     await graph(store).run(Task("t", id="parked"))
     assert await client.cancel("parked", by="ann")
     assert (await client.summary("parked")).status == "cancelled"
@@ -320,7 +322,7 @@ async def test_cancelling_ends_a_run_that_nobody_drives_and_leaves_one_that_is_d
 
 
 async def test_a_fork_is_made_once_under_its_id_and_runs_when_it_is_resumed(store: InMemoryCheckpointStore) -> None:
-    coordinator, client = chain(store), Client(store, limits=QUICK)
+    coordinator, client = chain(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     await coordinator.run(Task("t", id="other"))
     forked = await client.fork("r", "s1")
@@ -347,7 +349,7 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(mo
     monkeypatch.setattr("agentraft_ray.runtime.forking._COPY_RECORDS_MAX", 2)
     store, calls = Breaking(limits=QUICK), []
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"]
-    coordinator, client = wrap(Pipeline(steps), store=store, limits=QUICK), Client(store, limits=QUICK)
+    coordinator, client = wrap(Pipeline(steps), store=store, limits=QUICK), Client(store)
     await coordinator.run(Task("t", id="r"))
     for appends in (0, 1):
         store.appends_left = appends
@@ -392,7 +394,7 @@ def forge(store: InMemoryCheckpointStore, run_id: str, index: int) -> None:
 
 
 async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belong_there(store: InMemoryCheckpointStore) -> None:
-    coordinator, client = graph(store), Client(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     await client.approve("r", "publish", by="ann")
     await coordinator.resume("r")
@@ -411,7 +413,7 @@ async def test_an_audit_counts_what_stands_in_a_log_and_finds_what_does_not_belo
 
 async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: InMemoryCheckpointStore) -> None:
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
-    coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store, limits=QUICK), Scoreboard()
+    coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store), Scoreboard()
     await coordinator.run(Task("t", id="r"))
     await client.approve("r", "s0", by="ann")
     assert (await coordinator.resume("r")).success
@@ -426,7 +428,7 @@ async def test_a_verifier_that_abstained_is_not_named_as_one_that_passed(store: 
 async def test_an_audit_reads_blobs_and_finds_one_that_was_changed(store: InMemoryCheckpointStore) -> None:
     big = Pipeline([Step("big", lambda ctx: "x" * 200_000)])
     await wrap(big, store=store, limits=QUICK).run(Task("t", id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     assert (await client.audit("r")).outputs_checked == 1
     exported = await client.export("r")
     assert (await audit_file(exported)).is_sound
@@ -441,14 +443,14 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
     key = bytes(range(32))
     await chain(store).run(Task("t", id="plain"))
     await chain(store, encryption_key=key).run(Task("t", id="sealed"))
-    plain = await Client(store, limits=QUICK).export("plain")
+    plain = await Client(store).export("plain")
     assert (await audit_file(plain)).is_sound
     head, *lines = plain.splitlines()
     shortened = await audit_file("\n".join([head, *lines[:-1]]))
     assert "are on file" in shortened.problems[0]
     swapped = await audit_file("\n".join([head, lines[0], lines[2], lines[1], *lines[3:]]))
     assert swapped.problems
-    sealed = await Client(store, EncryptingCipher(key), QUICK).export("sealed")
+    sealed = await Client(store, EncryptingCipher(key)).export("sealed")
     assert (await audit_file(sealed, EncryptingCipher(key))).is_sound
     assert "give it the key" in (await audit_file(sealed)).problems[0]
     for text in ("", "{}", "[1]", "not json", json.dumps({"format": "x", "run_id": "r", "records": 1, "head": ""})):
@@ -458,13 +460,13 @@ async def test_an_exported_log_is_audited_without_a_store(store: InMemoryCheckpo
 
 async def test_an_audit_of_a_run_that_continues_meanwhile_finds_nothing_wrong(store: InMemoryCheckpointStore) -> None:
     await graph(store).run(Task("t", id="r"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     plain, calls = store.read, []
 
     async def moving(run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
         if not calls:
             calls.append(run_id)
-            await Client(store, limits=QUICK).cancel("r")
+            await Client(store).cancel("r")
         return await plain(run_id, start, count)
 
     store.read = moving  # type: ignore[method-assign]
@@ -478,7 +480,7 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
     coordinator = chain(store, verifier=judge)
     await coordinator.run(Task("t", id="before"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     client.change_feed._update_s = client.change_feed._scan_s = 0.01
     ended: list[str] = []
     async with asyncio.timeout(10):
@@ -515,7 +517,7 @@ async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryChe
         await sound.run(Task("t", id=f"good{number}"))
     for number in range(4):
         await broken.run(Task("t", id=f"bad{number}"))
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     client.change_feed._update_s = client.change_feed._scan_s = 0.01
     async with asyncio.timeout(10):
         updates = client.change_feed.updates()
@@ -529,7 +531,7 @@ async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryChe
 
 
 async def test_a_slow_onlooker_is_asked_to_list_anew(store: InMemoryCheckpointStore) -> None:
-    client = Client(store, limits=QUICK)
+    client = Client(store)
     client.change_feed._update_s = client.change_feed._scan_s = 0.0
     async with asyncio.timeout(10):
         slow, quick = client.change_feed.updates(), client.change_feed.updates()
@@ -557,8 +559,8 @@ async def test_a_claim_that_comes_between_leaves_the_cancellation_to_who_claimed
 
     store.append = stolen  # type: ignore[method-assign]
     async with asyncio.timeout(10):
-        assert await Client(store, limits=QUICK).cancel("r")
-    assert (await Client(store, limits=QUICK).summary("r")).status == "cancelled"
+        assert await Client(store).cancel("r")
+    assert (await Client(store).summary("r")).status == "cancelled"
 
 
 # --- the scores of verifiers -------------------------------------------------------------------------------------------------
@@ -574,7 +576,7 @@ async def judged(client: Client) -> dict[str, int]:
 
 async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCheckpointStore) -> None:
     judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
-    coordinator, client = chain(store, verifier=judge, failure_threshold=1_000), Client(store, limits=QUICK)
+    coordinator, client = chain(store, verifier=judge, failure_threshold=1_000), Client(store)
     for number in range(250):
         await coordinator.run(Task("t", id=f"r{number}"))
     assert await judged(client) == {"mock": 750}
@@ -586,7 +588,7 @@ async def test_the_scores_are_those_of_all_runs_watched_or_not(store: InMemoryCh
 
 
 async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a_fork(store: InMemoryCheckpointStore) -> None:
-    coordinator, client = graph(store), Client(store, limits=QUICK)
+    coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     assert sum((await judged(client)).values()) == 3
     await client.approve("r", "publish")
@@ -597,7 +599,7 @@ async def test_a_verdict_counts_once_before_and_after_its_run_has_ended_and_in_a
 
 
 async def test_verdicts_of_a_run_that_is_tried_again_count_once(store: InMemoryCheckpointStore) -> None:
-    judge, client = CallableVerifier(lambda request: request.output != "bad", "judge"), Client(store, limits=QUICK)
+    judge, client = CallableVerifier(lambda request: request.output != "bad", "judge"), Client(store)
     coordinator = wrap(Pipeline([Step("a", lambda ctx: "bad")]), store=store, verifier=judge, on_undecided="fail", limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     assert await judged(client) == {"judge": 1}, "what it has said about the same output is not asked again"
@@ -608,7 +610,7 @@ async def test_verdicts_of_a_run_that_is_tried_again_count_once(store: InMemoryC
 
 
 async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpointStore) -> None:
-    coordinator, client, reads = chain(store, steps=1), Client(store, limits=QUICK), []
+    coordinator, client, reads = chain(store, steps=1), Client(store), []
     for number in range(150):
         await coordinator.run(Task("t", id=f"r{number}"))
     plain = store.read
@@ -626,7 +628,7 @@ async def test_scores_continue_where_the_store_broke_off(store: InMemoryCheckpoi
 
 
 async def test_scores_that_take_long_are_reported_as_far_as_they_are_counted(store: InMemoryCheckpointStore) -> None:
-    client, may_read = Client(store, limits=QUICK), asyncio.Event()
+    client, may_read = Client(store), asyncio.Event()
     await chain(store, steps=1).run(Task("t", id="r"))
     plain = store.read
 

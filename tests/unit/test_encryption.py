@@ -18,8 +18,10 @@ from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.identity import NO_OWNER, OwnerToken, chain, digest_of_parts
 from agentraft_ray.runtime.commands import cancel_command
 
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
 KEY = bytes(range(32))
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=2.0)
+QUICK = Limits(lease_ttl_s=2.0)
 GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "encrypted.log"
 
 
@@ -50,7 +52,7 @@ async def test_the_end_of_one_log_cannot_replace_that_of_another() -> None:
         row.head = bytes(32)
         for stored in row.records:
             row.head = chain(row.head, stored)
-        report = await Client(one, EncryptingCipher(KEY), QUICK).audit("memo-1")
+        report = await Client(one, EncryptingCipher(KEY)).audit("memo-1")
         assert "does not follow the records before it" in report.problems[0]
         result = await coordinator(one).resume("memo-1")
         assert result.output is None
@@ -64,7 +66,7 @@ async def test_an_audit_sees_that_status_or_outcome_beside_the_log_were_changed(
     one = coordinator(store)
     await one.approve("memo-1", "publish")
     assert (await one.resume("memo-1")).success
-    client = Client(store, EncryptingCipher(KEY), QUICK)
+    client = Client(store, EncryptingCipher(KEY))
     assert (await client.audit("memo-1")).is_sound
     for name, value in change.items():
         setattr(store.table.runs["memo-1"], name, value)
@@ -80,8 +82,8 @@ async def test_who_lacks_the_key_can_neither_approve_nor_cancel() -> None:
     one = coordinator(store)
     assert (await one.resume("memo-1")).waiting_for == ("approval:publish",)
     with pytest.raises(LogCorrupted, match="give it the key"):
-        await Client(store, limits=QUICK).cancel("memo-1")
-    assert await Client(store, EncryptingCipher(KEY), QUICK).cancel("memo-1")
+        await Client(store).cancel("memo-1")
+    assert await Client(store, EncryptingCipher(KEY)).cancel("memo-1")
 
 
 async def test_documents_and_checkpoints_saved_by_hand_are_encrypted_and_come_back() -> None:
@@ -121,4 +123,4 @@ async def test_an_encrypted_run_of_the_first_release_continues() -> None:
     await one.approve("memo-1", "publish")
     result = await one.run(task)
     assert (result.success, result.output) == (True, "published")
-    assert (await Client(store, EncryptingCipher(KEY), QUICK).audit("memo-1")).is_sound
+    assert (await Client(store, EncryptingCipher(KEY)).audit("memo-1")).is_sound

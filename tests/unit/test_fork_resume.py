@@ -41,7 +41,7 @@ from agentraft_ray.protocol.records import RolledBack, decode_record
 from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.runtime.run_log import RunLogs
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
 class Chain:
@@ -61,7 +61,7 @@ class Chain:
         return f"{ctx.step_name} after {list(ctx.outputs)}"
 
     def coordinator(self, names: str = "abc", **options: Any) -> Coordinator:
-        options = {"limits": QUICK, "store": self.store} | options
+        options = {"store": self.store} | options
         return wrap(Pipeline([Step(name, self.step) for name in names]), **options)
 
     async def cancelled(self, coordinator: Coordinator, run_id: str = "r") -> None:
@@ -75,10 +75,11 @@ class Chain:
     async def crashed(self, names: str) -> None:
         """An epoch of run "r" that ends in step b, as if its process were gone."""
         self.begun.clear()
-        coordinator = self.coordinator(names, limits=Limits(inbox_poll_s=0.01, drain_s=0.05))
+        coordinator = self.coordinator(names)
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))
         await self.begun.wait()
         manager = await coordinator.connection.manager()
+        manager.scheduler.drain_s = 0.05
         self.store.table.release_lease(manager.owner.id)
         run = manager.runs["r"]
         run.ready = object()  # a dead process appends nothing any more, not even that it was drained
@@ -266,12 +267,12 @@ async def test_submit_twice_is_one_run() -> None:
 
 async def test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned() -> None:
     chain = Chain()
-    for _ in range(QUICK.max_claims):
+    for _ in range(Limits().max_claims):
         await chain.crashed("bc")
     result = await chain.coordinator("bc").resume("r")
     assert result.status == "waiting"
     assert "poisoned" in (result.error or "")
-    assert chain.calls == ["b"] * QUICK.max_claims
+    assert chain.calls == ["b"] * Limits().max_claims
     chain.block = False
     assert (await chain.coordinator("bc").resume("r")).success, "a person who resumes it gives it another chance"
 
@@ -482,7 +483,7 @@ async def test_a_fork_of_a_run_that_goes_back_meanwhile_runs_its_step() -> None:
 
     store = GoesOn()
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.lineage) for name in "abc"]
-    coordinator = wrap(Pipeline(steps), store=store, verifier=MockVerifier(fn=judge), limits=QUICK)
+    coordinator = wrap(Pipeline(steps), store=store, verifier=MockVerifier(fn=judge))
     assert (await coordinator.run(Task("t", id="r"))).success
     assert calls == [*"abcabc"]
     records = map(decode_record, store.table.runs["r"].records)
@@ -528,7 +529,7 @@ async def test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused() -> 
         first = Step("first", lambda ctx: "good" if ctx.lineage else "bad")
         second = Step("second", lambda ctx: ctx.outputs["first"], goal=goal)
         pipeline = Pipeline([first, second, Step("third", lambda ctx: "done")])
-        return wrap(pipeline, store=store, verifier=GoesBack(), max_retries=max_retries, rollback_on_exhaustion=True, limits=QUICK)
+        return wrap(pipeline, store=store, verifier=GoesBack(), max_retries=max_retries, rollback_on_exhaustion=True)
 
     result = await coordinator().run(Task("t", id="r"))
     assert result.success, result.error
@@ -616,7 +617,7 @@ async def test_a_lease_that_is_late_starts_nothing_and_does_not_wait_for_ever() 
         return "done"
 
     pipeline = Pipeline([first, Step("second", lambda ctx: calls.append("second") or "done")])
-    coordinator = wrap(pipeline, store=store, limits=Limits(lease_ttl_s=0.4, inbox_poll_s=0.01))
+    coordinator = wrap(pipeline, store=store, limits=Limits(lease_ttl_s=0.4))
     async with asyncio.timeout(5):
         result = await coordinator.run(Task("t", id="r"))
     assert (result.error_kind, result.verified_count, calls) == ("StoreUnavailable", 1, ["first"])
@@ -629,13 +630,13 @@ async def test_a_lease_that_is_late_starts_nothing_and_does_not_wait_for_ever() 
 async def test_a_submitted_run_that_waits_for_a_person_waits_through_an_outage_of_the_store() -> None:
     store = FailingStore()
     pipeline = Pipeline([Step("asked", lambda ctx: 1, needs_approval=True)])
-    async with wrap(pipeline, store=store, limits=QUICK) as coordinator, asyncio.timeout(5):
+    async with wrap(pipeline, store=store) as coordinator, asyncio.timeout(5):
         handle = await coordinator.submit(Task("t", id="r"))
         while (await handle.status()).status != "waiting":
             await asyncio.sleep(0.005)
         store.broken = {"inbox"}
         waiting = asyncio.create_task(handle.result())
-        done, _ = await asyncio.wait([waiting], timeout=5 * QUICK.inbox_poll_s)
+        done, _ = await asyncio.wait([waiting], timeout=0.25)
         assert not done
         store.broken = set()
         await coordinator.approve("r", "asked")
@@ -653,16 +654,16 @@ async def test_keys_stay_over_a_resume() -> None:
         await asyncio.sleep(60 if len(keys) == 1 else 0)
         return "done"
 
-    work = asyncio.create_task(wrap(Pipeline([step]), store=store, limits=QUICK).run(Task("t", id="r")))
+    work = asyncio.create_task(wrap(Pipeline([step]), store=store).run(Task("t", id="r")))
     await begun.wait()
     work.cancel()
     await asyncio.wait([work])
-    assert (await wrap(Pipeline([step]), store=store, limits=QUICK).resume("r")).success
+    assert (await wrap(Pipeline([step]), store=store).resume("r")).success
     assert keys[0] == keys[1]
 
 
-async def test_outputs_that_left_memory_are_read_back() -> None:
-    limits = Limits(max_cached_outputs_bytes=1)
+async def test_outputs_that_left_memory_are_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 1)
 
     def work(ctx: StepContext) -> list[str]:
         return [ctx.step_name, *(output[0] for output in ctx.outputs.values())]
@@ -670,6 +671,6 @@ async def test_outputs_that_left_memory_are_read_back() -> None:
     async def later(ctx: StepContext) -> list[str]:
         return work(ctx)
 
-    result = await wrap(Pipeline([Step(name, work if name in "ac" else later) for name in "abcd"]), limits=limits).run(Task("t"))
+    result = await wrap(Pipeline([Step(name, work if name in "ac" else later) for name in "abcd"])).run(Task("t"))
     assert result.output == ["d", "a", "b", "c"]
     assert result.steps[0].output == ["a"]

@@ -14,7 +14,6 @@ from agentraft_ray import (
     Coordinator,
     ErrorType,
     InMemoryCheckpointStore,
-    Limits,
     Pipeline,
     Step,
     StepContext,
@@ -27,7 +26,8 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch
 from agentraft_ray.verifier import CallableVerifier
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
 GRAPH = {"read": (), "left": ("read",), "right": ("read",), "more": ("right",), "join": ("left", "more")}
 
 
@@ -53,7 +53,7 @@ class Graph:
             return f"{ctx.step_name}({','.join(sorted(ctx.outputs))})"
 
         steps = [Step(name, work, after=after, version=versions.get(name, "")) for name, after in graph.items()]
-        return wrap(Pipeline(steps, "graph"), store=self.store, verifier=CallableVerifier(_doubts, "v"), limits=QUICK)
+        return wrap(Pipeline(steps, "graph"), store=self.store, verifier=CallableVerifier(_doubts, "v"))
 
     async def forked(self, coordinator: Coordinator, step: str, **options: Any) -> list[str]:
         """The steps that a fork at `step` runs."""
@@ -95,7 +95,7 @@ async def test_a_branch_is_kept_with_the_attempts_that_led_to_it() -> None:
         return f"{ctx.step_name} {ctx.attempt}"
 
     steps = [Step("right", work, after=()), Step("left", work, after=()), Step("join", work, after=("left", "right"))]
-    coordinator = wrap(Pipeline(steps), store=store, verifier=CallableVerifier(_doubts, "v"), limits=QUICK)
+    coordinator = wrap(Pipeline(steps), store=store, verifier=CallableVerifier(_doubts, "v"))
     await coordinator.run(Task("t", {"doubt": True}, id="r"))
     calls.clear()
     result = await coordinator.resume(await coordinator.fork("r", "right", new_id="f"))
@@ -149,7 +149,7 @@ async def test_a_run_that_was_tried_again_is_forked_behind_its_first_end() -> No
         return ctx.step_name
 
     steps: list[Step | Callable[..., Any]] = [Step(name, work) for name in "abc"]
-    coordinator = wrap(Pipeline(steps), store="memory", verifier=CallableVerifier(_doubts, "v"), limits=QUICK)
+    coordinator = wrap(Pipeline(steps), store="memory", verifier=CallableVerifier(_doubts, "v"))
     assert (await coordinator.run(Task("t", id="r"))).status == "failed"
     is_broken[0] = False
     assert (await coordinator.retry("r")).success
@@ -181,7 +181,7 @@ async def test_a_fork_of_any_graph_runs_its_step_and_what_needs_it_and_no_other(
         return VerificationResult.fail(ErrorType.CONTRADICTION, blame=blames.get(request.step.name)) if is_bad else VerificationResult.ok()
 
     store, steps = InMemoryCheckpointStore(), [Step(name, work, after=after) for name, after in graph.items()]
-    coordinator = wrap(Pipeline(steps), store=store, verifier=CallableVerifier(judge, "v"), max_retries=6, limits=QUICK)
+    coordinator = wrap(Pipeline(steps), store=store, verifier=CallableVerifier(judge, "v"), max_retries=6)
     await coordinator.run(Task("t", id="r"))
     is_first[0] = False
     for name in names:

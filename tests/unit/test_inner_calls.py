@@ -39,7 +39,12 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.verifier import CallableVerifier
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5, max_inline_bytes=100)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+
+@pytest.fixture(autouse=True)
+def small_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", 100)
 
 
 @dataclass
@@ -71,7 +76,7 @@ class Desk:
         return f"paid {amount}"
 
     def coordinator(self, *steps: Step, **options: Any) -> Coordinator:
-        return wrap(Pipeline(list(steps), "desk"), **{"store": self.store, "limits": QUICK, "verifier": RulesVerifier()} | options)
+        return wrap(Pipeline(list(steps), "desk"), **{"store": self.store, "verifier": RulesVerifier()} | options)
 
     async def run(self, *steps: Step, **options: Any) -> RunResult:
         return await self.coordinator(*steps, **options).run(Task("t", id="r"))
@@ -470,7 +475,7 @@ async def test_a_pipeline_without_people_fails_at_its_first_question() -> None:
         return str(await ctx.ask("Pay?"))
 
     pipeline = Pipeline([Step("agent", agent)], on_undecided="fail")
-    result = await wrap(pipeline, store="memory", limits=QUICK).run(Task("t"))
+    result = await wrap(pipeline, store="memory").run(Task("t"))
     assert (result.status, result.error_kind) == ("failed", "OutputUndecided")
     assert "Pay?" in (result.error or "")
 
@@ -665,7 +670,7 @@ async def test_children_that_failed_are_tried_again_and_those_of_plain_steps_nee
     def root(ctx: StepContext) -> str:
         return str(ctx.run(outer, Task("outer")))
 
-    limits = Limits(max_step_threads=1, inbox_poll_s=0.01)
+    limits = Limits(max_step_threads=1)
     coordinator = desk.coordinator(Step("root", root), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
     assert result.output == "done", result.error
@@ -679,7 +684,7 @@ async def test_a_pipeline_that_runs_itself_comes_to_an_end() -> None:
 
     desk = Desk()
     endless = Pipeline([Step("again", again, max_retries=0)], "endless")
-    coordinator = wrap(endless, store=desk.store, limits=QUICK)
+    coordinator = wrap(endless, store=desk.store)
     assert (await coordinator.run(Task("t"))).status == "failed"
     assert len(desk.store.table.runs) == 6
     await coordinator.close()
@@ -695,7 +700,7 @@ async def test_calls_within_calls_of_a_plain_step_need_no_room_of_their_own() ->
         return str(ctx.call(framework, name="framework"))
 
     async with asyncio.timeout(10.0):
-        result = await desk.run(Step("agent", agent), limits=Limits(max_step_threads=1, inbox_poll_s=0.01))
+        result = await desk.run(Step("agent", agent), limits=Limits(max_step_threads=1))
     assert result.output == "paid 5"
 
 

@@ -12,7 +12,6 @@ import pytest
 from agentraft_ray import (
     Coordinator,
     ErrorType,
-    Limits,
     MockVerifier,
     Pipeline,
     RulesVerifier,
@@ -38,7 +37,8 @@ from agentraft_ray.verifier import (
     SchemaVerifier,
 )
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
 ASKS = "approval:date (editor rejects it, the step insists on it: the year is missing)"
 
 
@@ -64,7 +64,7 @@ def dates(verifier: Verifier, answer: Callable[[StepContext], Any] = lambda ctx:
 
     step = Step("date", date, vote=options.pop("vote", None))
     pipeline = Pipeline([step, Step("letter", lambda ctx: f"See you on {ctx.outputs['date']}.")])
-    return wrap(pipeline, verifier=verifier, store="memory", limits=QUICK, **{"max_retries": 5, **options}), attempts
+    return wrap(pipeline, verifier=verifier, store="memory", **{"max_retries": 5, **options}), attempts
 
 
 async def test_a_person_is_asked_at_the_first_repeat_and_may_let_it_pass() -> None:

@@ -13,7 +13,6 @@ from agentraft_ray import (
     ErrorType,
     EventType,
     InMemoryCheckpointStore,
-    Limits,
     Pipeline,
     RulesVerifier,
     Step,
@@ -29,7 +28,7 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
 class Invoices:
@@ -44,7 +43,7 @@ class Invoices:
 
     def coordinator(self, *more: Step) -> Coordinator:
         steps = [Step("pay", self.work), Step("book", self.work), *more]
-        return wrap(Pipeline(steps, "invoices"), store=self.store, limits=QUICK, on_event=self.events.append, **self.options)
+        return wrap(Pipeline(steps, "invoices"), store=self.store, on_event=self.events.append, **self.options)
 
     def work(self, ctx: StepContext) -> str:
         self.keys[ctx.step_name].append(ctx.idempotency_key)
@@ -90,7 +89,7 @@ async def test_runs_that_have_not_failed_are_refused_with_clear_words() -> None:
         await coordinator.retry("waits")
     with pytest.raises(RunNotFound):
         await coordinator.retry("nobody")
-    async with wrap(Pipeline([wait]), store=scene.store, limits=QUICK, verifier=RulesVerifier()) as slow:
+    async with wrap(Pipeline([wait]), store=scene.store, verifier=RulesVerifier()) as slow:
         handle = await slow.submit(Task("t", id="runs"))
         async with asyncio.timeout(5):
             while (await slow.result("runs")).status != "running":
@@ -149,7 +148,7 @@ async def test_an_output_that_nobody_was_asked_about_can_be_approved_or_denied_l
     judge = CallableVerifier(lambda request: VerificationResult.abstain("taste"), "critic")
     store = InMemoryCheckpointStore()
     pipeline = Pipeline([Step("letter", lambda ctx: next(answers)), Step("send", lambda ctx: "sent", max_retries=0)])
-    coordinator = wrap(pipeline, verifier=judge, store=store, on_undecided="fail", limits=QUICK)
+    coordinator = wrap(pipeline, verifier=judge, store=store, on_undecided="fail")
     assert (await coordinator.run(Task("t", id="r"))).error_kind == "OutputUndecided"
     client = Client(store)
     assert [wait.step for wait in (await client.view("r")).waits] == ["letter"]

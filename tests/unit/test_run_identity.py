@@ -22,7 +22,8 @@ from agentraft_ray import (
 from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunIdConflict
 from agentraft_ray.limits import Budget
 
-QUICK = Limits(inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
 TASK = Task("Write it", {"pages": 2}, id="r")
 
 
@@ -31,7 +32,7 @@ def steps(**options: Any) -> Pipeline:
 
 
 def coordinator(store: Any, pipeline: Pipeline | None = None, **options: Any) -> Coordinator:
-    return wrap(pipeline or steps(), **{"store": store, "verifier": RulesVerifier(), "limits": QUICK, **options})
+    return wrap(pipeline or steps(), **{"store": store, "verifier": RulesVerifier(), **options})
 
 
 WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
@@ -42,7 +43,7 @@ WAYS_TO_WAIT: dict[str, dict[str, Any]] = {
     "rollbacks": {"rollback_on_failure": False, "max_rollback_depth": 0, "rollback_on_exhaustion": True},
     "what is kept": {"keep_rejected": True},
     "no people": {"on_undecided": "fail"},
-    "limits": {"limits": Limits(verifier_timeout_s=9.0, max_worker_losses=1, max_inline_bytes=10)},
+    "limits": {"limits": Limits(verifier_timeout_s=9.0, max_worker_losses=1)},
     "the steps' own": {"pipeline": steps(max_retries=5, max_errors=1, timeout_s=60.0)},
 }
 

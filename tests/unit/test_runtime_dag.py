@@ -30,7 +30,9 @@ from agentraft_ray import (
 )
 from agentraft_ray.errors import InvalidPipeline
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, **options: Any) -> RunResult:
@@ -187,12 +189,13 @@ async def test_five_thousand_steps_see_all_that_came_before() -> None:
     assert (result.success, result.output, len(result.steps)) == (True, 4_999, 5_000)
 
 
-async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log() -> None:
+async def test_a_result_of_a_very_long_run_reads_its_steps_from_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", 10)
+
     async def count(ctx: StepContext) -> int:
         return len(ctx.outputs)
 
-    limits = Limits(max_result_steps=10)
-    result = await wrap(Pipeline.repeat(Step("count", count), 30), limits=limits).run(Task("t"))
+    result = await wrap(Pipeline.repeat(Step("count", count), 30)).run(Task("t"))
     assert [one.output for one in result.steps] == list(range(30))
     assert result.steps[-1].attempts == 1
     assert [one.name for one in result.steps[:2]] == ["count[0]", "count[1]"]

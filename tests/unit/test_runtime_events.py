@@ -41,7 +41,9 @@ from agentraft_ray.runtime.observers import Mirror
 from agentraft_ray.runtime.outputs import RunOutputs
 from tests.unit.scripted_runs import ScriptedRun
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, task: Task | None = None, **options: Any) -> RunResult:
@@ -395,7 +397,7 @@ async def test_a_users_own_store_keeps_what_a_rollback_left_standing_while_other
     scripted.commits("4")  # not in the log yet
     state, store = scripted.machine.state, OwnStore()
     outputs = RunOutputs(state, [None], LogSoFar(), NoCipher(), 1_000)  # type: ignore[arg-type]
-    mirror, first = Mirror(store, 5.0), len(log) - 1
+    mirror, first = Mirror(store), len(log) - 1
     await mirror.follow(state, outputs, first, (decode_record(log[-1]),))
     assert store.seen == ["aside", "back to -1", "aside"], "it begins with what stands before the rollback"
     store.seen, log = [], list(scripted.log)

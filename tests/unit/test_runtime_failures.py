@@ -31,9 +31,11 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.errors import OutputNotEncodable, PayloadTooLarge
-from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.taxonomy import MAX_HINT_CHARS, VerdictKind
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
 async def run(steps: Any, **options: Any) -> RunResult:
@@ -487,7 +489,7 @@ async def test_long_verdict_texts_are_bounded() -> None:
     judge = Judge(lambda request: long)
     result = await run([Step("a", lambda ctx: "text")], verifier=judge, max_retries=0)
     assert result.steps[0].verification is not None
-    assert len(result.steps[0].verification.hint or "") == QUICK.max_hint_chars
+    assert len(result.steps[0].verification.hint or "") == MAX_HINT_CHARS
 
 
 async def test_rules_are_the_default() -> None:

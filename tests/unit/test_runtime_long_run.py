@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
-from agentraft_ray.limits import Limits
 from agentraft_ray.result import Commits
 
 _STEPS = 60
@@ -14,12 +15,13 @@ async def _step(ctx: StepContext) -> str:
 
 
 async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_the_log(monkeypatch) -> None:
+    monkeypatch.setattr("agentraft_ray.result._MAX_RESULT_STEPS", _STEPS - 1)
     made: list[Commits] = []
 
     begin = Commits.__init__
-    monkeypatch.setattr(Commits, "__init__", lambda self, max_steps: begin(self, max_steps) or made.append(self))
-    store, limits = InMemoryCheckpointStore(), Limits(max_result_steps=_STEPS - 1)
-    coordinator = wrap(Pipeline.repeat(Step("step", _step), _STEPS), verifier=RulesVerifier(), store=store, limits=limits)
+    monkeypatch.setattr(Commits, "__init__", lambda self: begin(self) or made.append(self))
+    store = InMemoryCheckpointStore()
+    coordinator = wrap(Pipeline.repeat(Step("step", _step), _STEPS), verifier=RulesVerifier(), store=store)
     result = await coordinator.run(Task("go", id="long"))
     again = await coordinator.result("long")
     assert made
@@ -29,15 +31,15 @@ async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_th
         assert found.steps[7].output == "step[7] is done."
 
 
-async def test_small_outputs_do_not_fill_memory_beyond_the_limit() -> None:
+async def test_small_outputs_do_not_fill_memory_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 2_600)
     seen: list[int] = []
 
     async def step(ctx: StepContext) -> str:
         seen.append(len(ctx.outputs._outputs._cache))  # type: ignore[attr-defined]
         return "small"
 
-    limits = Limits(max_cached_outputs_bytes=2_600)
     pipeline = Pipeline.repeat(Step("step", step), _STEPS)
-    result = await wrap(pipeline, verifier=RulesVerifier(), store="memory", limits=limits).run(Task("go"))
+    result = await wrap(pipeline, verifier=RulesVerifier(), store="memory").run(Task("go"))
     assert result.success
     assert max(seen) == 10

@@ -18,7 +18,9 @@ from agentraft_ray.runtime.commands import end_unattended
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.verifier import CallableVerifier
 
-LIMITS = Limits(inbox_poll_s=0.01, drain_s=0.5, lease_ttl_s=60.0)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+LIMITS = Limits(lease_ttl_s=60.0)
 
 
 async def until(condition: Callable[[], Any]) -> None:

@@ -8,6 +8,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -32,7 +33,9 @@ from agentraft_ray import (
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.runtime.run_log import RunLogs
 
-QUICK = Limits(verifier_retry_delay_s=0.001, inbox_poll_s=0.01, drain_s=0.5)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 BAD = [one for one in ErrorType if one is not ErrorType.NONE]
 
 

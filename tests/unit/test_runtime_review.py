@@ -43,7 +43,9 @@ from agentraft_ray.errors import InvalidConfig, InvalidPipeline, LogRewound, Out
 from agentraft_ray.runtime.commands import approval_command
 from agentraft_ray.taxonomy import VerdictKind
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.01)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
 class Judge(Verifier):
@@ -140,12 +142,11 @@ async def test_texts_of_verdicts_are_cut_as_the_limits_say() -> None:
         hints.append(ctx.hint)
         return ctx.attempt
 
-    bad = VerificationResult.fail(ErrorType.INCOMPLETE, hint="h" * 500, reasoning="r" * 500, evidence=("e" * 500,) * 9)
-    limits = Limits(max_hint_chars=10, max_evidence=1, max_evidence_chars=5)
+    bad = VerificationResult.fail(ErrorType.INCOMPLETE, hint="h" * 5_000, reasoning="r" * 5_000, evidence=("e" * 500,) * 9)
     verifier = Judge(lambda request: bad)
-    await wrap(Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, limits=limits, on_event=events.append).run(Task("t"))
-    assert hints == [None, "h" * 10]
-    assert [len(event.detail) for event in events if event.type is EventType.STEP_FAILED] == [10, 10]
+    await wrap(Pipeline([Step("a", step)]), verifier=verifier, max_retries=1, on_event=events.append).run(Task("t"))
+    assert hints == [None, "h" * 2_000]
+    assert [len(event.detail) for event in events if event.type is EventType.STEP_FAILED] == [2_000, 2_000]
 
 
 @pytest.mark.parametrize("task", [Task("g\udcff"), Task("g", {"a": "\udcff"}), Task("g", id="\udcff")])
@@ -293,7 +294,7 @@ async def test_threads_that_hang_keep_their_room_and_are_named(caplog: pytest.Lo
         release.wait(30)
         return "done"
 
-    limits = Limits(max_step_threads=2, inbox_poll_s=0.01, drain_s=0.5)
+    limits = Limits(max_step_threads=2)
     coordinator = wrap(Pipeline([Step("hang", hang, timeout_s=0.03, max_retries=5)]), limits=limits)
     with caplog.at_level(logging.WARNING, "agentraft_ray"):
         work = asyncio.create_task(coordinator.run(Task("t")))
@@ -347,7 +348,7 @@ async def test_a_submitted_run_outlives_an_outage_while_it_waits() -> None:
 async def test_a_submitted_run_asks_its_verifier_again_after_a_while() -> None:
     answers = iter([VerificationResult.fault("503")] * 4)
     verifier = Judge(lambda request: next(answers, VerificationResult.ok()))
-    limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02, inbox_poll_s=0.005)
+    limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
     async with wrap(Pipeline([lambda ctx: 1]), verifier=verifier, limits=limits) as coordinator, asyncio.timeout(5):
         assert (await (await coordinator.submit(Task("t"))).result()).success
 
@@ -508,7 +509,8 @@ class OwnStore(CheckpointStore):
 
 
 @pytest.mark.parametrize("size", [10, 100_000])
-async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(size: int) -> None:
+async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 0)
     looks: list[str] = []
 
     async def judge(request: VerifyInput) -> Any:
@@ -527,7 +529,7 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(s
         return f"{ctx.attempt}{ctx.step_name * size}"
 
     store = NeverBlocks()
-    limits = Limits(max_cached_outputs_bytes=0, verifier_retry_delay_s=0.001)
+    limits = Limits(verifier_retry_delay_s=0.001)
     steps = [Step(name, step, after=after) for name, after in (("a", ()), ("x", ()), ("b", ("a", "x")))]
     coordinator = wrap(Pipeline(steps), store=store, verifier=Async(), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
@@ -536,13 +538,15 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(s
     assert (await wrap(Pipeline(steps), store=store, verifier=Async()).resume("r")).output == "1" + "b" * size
 
 
-async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.observers._MIRROR_WAIT_S", 0.02)
+
     class Hanging(OwnStore):
         async def save(self, checkpoint: Checkpoint) -> None:
             await asyncio.sleep(60)
 
     async with asyncio.timeout(5):
-        assert (await wrap(Pipeline([lambda ctx: 1]), store=Hanging(), limits=Limits(mirror_wait_s=0.02)).run(Task("t"))).success
+        assert (await wrap(Pipeline([lambda ctx: 1]), store=Hanging()).run(Task("t"))).success
     assert "failed to mirror" in caplog.text
 
 

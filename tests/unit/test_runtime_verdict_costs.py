@@ -34,7 +34,9 @@ from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import CachedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.unit.judges import Model, judge, says
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 

@@ -7,11 +7,13 @@ import time
 
 import pytest
 
-from agentraft_ray import AgentRaftConfig, Limits, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
+from agentraft_ray import AgentRaftConfig, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.identity import OwnerToken
 from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
 from agentraft_ray.runtime.local_breakers import LocalBreakers
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
 async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -23,7 +25,7 @@ async def test_a_clock_that_is_set_back_delays_no_retry_for_long(monkeypatch: py
             raise RuntimeError("not yet")
         return "done"
 
-    config = AgentRaftConfig(retry=RetryPolicy(base_delay=0.1), limits=Limits(inbox_poll_s=0.01))
+    config = AgentRaftConfig(retry=RetryPolicy(base_delay=0.1))
     coordinator, clock = wrap(Pipeline([Step("flaky", flaky)]), config=config), time.time
     async with asyncio.timeout(5):
         work = asyncio.create_task(coordinator.run(Task("t", id="r")))

@@ -84,9 +84,10 @@ def test_a_lease_lives_by_the_clock_of_the_table() -> None:
     assert not table.lease_alive("owner")
 
 
-def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten() -> None:
+def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.checkpoint.memory.LEASE_REVOKED_S", 3600)
     clock = Clock()
-    table = LogTable(clock, Limits(lease_revoked_s=3600))
+    table = LogTable(clock)
     table.renew_lease("owner", 5)
     table.revoke_lease("owner")
     clock.now = 3599
@@ -97,8 +98,9 @@ def test_a_revoked_lease_stays_revoked_for_its_time_and_is_then_forgotten() -> N
     assert list(table.revoked) == ["other"]
 
 
-def test_an_inbox_that_nobody_empties_refuses_by_name() -> None:
-    table = LogTable(Clock(), Limits(max_inbox=2))
+def test_an_inbox_that_nobody_empties_refuses_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.checkpoint.memory.MAX_INBOX", 2)
+    table = LogTable(Clock())
     table.admit("run", b"digest", b"admitted", b"head")
     assert table.push_command("run", Command("a", b""))
     assert table.push_command("run", Command("b", b""))

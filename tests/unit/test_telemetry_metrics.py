@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from agentraft_ray import ErrorType, Limits, MockVerifier, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import ErrorType, MockVerifier, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.telemetry import metrics
@@ -26,6 +26,8 @@ from agentraft_ray.telemetry.metrics import (
 )
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -84,7 +86,7 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
         return f"{ctx.step_name} {ctx.attempt} {ctx.lineage}"
 
     steps = [Step("a", say), Step("b", say), Step("c", say, needs_approval=True)]
-    coordinator = wrap(Pipeline(steps, "p"), store="memory", verifier=CallableVerifier(judge), limits=Limits(inbox_poll_s=0.02))
+    coordinator = wrap(Pipeline(steps, "p"), store="memory", verifier=CallableVerifier(judge))
     result = await coordinator.run(Task("goal", id="r"))
     assert result.is_parked
     await coordinator.approve("r", "c")

@@ -21,7 +21,9 @@ from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.spans import Spans, recorded
 
-QUICK = Limits(verifier_retry_delay_s=0.001, drain_s=0.5, inbox_poll_s=0.02)
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+QUICK = Limits(verifier_retry_delay_s=0.001)
 
 
 @pytest.fixture

@@ -34,6 +34,7 @@ from agentraft_ray.runtime.journal.questions import as_json, checked_question
 from agentraft_ray.runtime.journal.recording import bound_arguments, encode_leniently
 from agentraft_ray.runtime.journal.scopes import current_scope
 from agentraft_ray.runtime.sanitize import plain_text
+from agentraft_ray.taxonomy import MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.tracebacks import brief
 
@@ -153,7 +154,7 @@ class GuardedEffectCall(EffectCall):
     def _recorded(self, verdict: RuleVerdict, approval: bytes | None) -> GuardVerdict:
         if approval is not None and verdict.outcome == "abstain":
             return GuardVerdict(verdict.rule, "approved", self.spec.arguments, question=approval)
-        hint = plain_text(verdict.hint, self.execution.limits.max_hint_chars)
+        hint = plain_text(verdict.hint, MAX_HINT_CHARS)
         return GuardVerdict(verdict.rule, verdict.outcome, self.spec.arguments, hint)
 
     async def _block(self, *, is_restart: bool) -> CallOutcome:
@@ -180,9 +181,7 @@ class GuardedEffectCall(EffectCall):
 
     async def _ask(self, question_id: bytes, rule: str, reason: str) -> str:
         action, limits = self._action, self.execution.limits
-        text = (
-            f"May {action.tool} run with {as_json(action.arguments)}? The rule {rule} could not decide. {reason[: limits.max_hint_chars]}"
-        )
+        text = f"May {action.tool} run with {as_json(action.arguments)}? The rule {rule} could not decide. {reason[:MAX_HINT_CHARS]}"
         question = checked_question(text.rstrip(), ("yes", "no"), None, None, None, limits.max_payload_bytes)
         self._gate.asked.add(question_id)
         return await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question))

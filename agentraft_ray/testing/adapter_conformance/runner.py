@@ -23,7 +23,7 @@ from agentraft_ray.verifier import CallableVerifier
 
 __all__ = ["ConformanceReport", "check_agent"]
 
-_LIMITS = Limits(inbox_poll_s=0.01, max_claims=1_000, max_worker_losses=1_000)
+_LIMITS = Limits(max_claims=1_000, max_worker_losses=1_000)
 
 
 @dataclass

@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray import Coordinator, ErrorType, Limits, Pipeline, RulesVerifier, RunResult, Step, Task, VerificationResult, wrap
 from agentraft_ray.verifier import CallableVerifier
 
-LIMITS = Limits(inbox_poll_s=0.01, replay_idle_s=0.2)
+LIMITS = Limits(replay_idle_s=0.2)
 TASK = Task("Do the work", id="r")
 
 

@@ -53,7 +53,8 @@ async def test_effect_outlives_its_attempt(ending: str) -> None:
 
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("ending", ["close", "cancel", "failure"])
-async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: bool) -> None:
+async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 60.0)
     pay, store = SlowPayment(), InMemoryCheckpointStore()
 
     async def async_step(ctx: StepContext) -> str:
@@ -67,7 +68,7 @@ async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: boo
         return "done"
 
     steps = Step("other", other, max_retries=0), Step("pay", async_step if is_async else lambda ctx: ctx.once("pay", pay), after=())
-    async with coordinator_for(*steps, store=store, limits={"drain_s": 60}) as coordinator:
+    async with coordinator_for(*steps, store=store) as coordinator:
         handle = await coordinator.submit(TASK)
         await pay.started.wait()
         if ending == "cancel":

@@ -22,7 +22,7 @@ STEP_TIMEOUT_S = 45.0
 _OUTAGES_S = (0.1, 2.0, 50.0)  # all are retried in place, and the longest exceeds the step's timeout
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
-_DRAIN_GRACE_S = 4.0  # 80% of the default `Limits.drain_s`
+_DRAIN_GRACE_S = 4.0  # 80% of the scheduler's `drain_s`
 _UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
 
 

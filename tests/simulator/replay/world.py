@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from random import Random
 from typing import Any
+from unittest import mock
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
@@ -35,7 +36,7 @@ from tests.simulator.tally import Violation
 __all__ = ["Process", "World"]
 
 _RUN = "run"
-_LIMITS = Limits(max_claims=100, max_step_blocks=1_000, inbox_poll_s=2.0, lease_ttl_s=60.0)
+_LIMITS = Limits(max_claims=100, max_step_blocks=1_000, lease_ttl_s=60.0)
 _MAX_ELAPSED_S = 5_000.0
 _MAX_RESUMES = 200
 _GUARDED_SEEDS = 5  # in one of this many worlds, every effect has a guard
@@ -74,6 +75,7 @@ class World:
         """A digest of everything that has happened."""
         return self._digest.hexdigest()
 
+    @mock.patch("agentraft_ray.runtime.log_watcher._POLL_S", 2.0)
     def run(self) -> None:
         """Start processes until the run has succeeded. Raises Violation."""
         self.note("program", list(self.program), "child", list(self.child_program))

@@ -1,0 +1,624 @@
+"""Every setting has an effect, or is rejected by name. `SETTINGS` must have an entry for each one."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import contextlib
+import inspect
+import os
+import re
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, fields
+from functools import cache
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import ray
+
+from agentraft_ray import (
+    AgentRaftConfig,
+    Budget,
+    CircuitBreaker,
+    ErrorType,
+    InMemoryCheckpointStore,
+    Limits,
+    Pipeline,
+    RetryPolicy,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    VerifyInput,
+    step,
+    wrap,
+)
+from agentraft_ray.actors.definitions import load_compiled
+from agentraft_ray.actors.rpc import names
+from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.worker import WorkerSettings
+from agentraft_ray.api import PolicyOptions
+from agentraft_ray.cluster import Cluster, ray_session
+from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
+from agentraft_ray.cluster.settings import ClusterOptions, ClusterSettings, settings_of
+from agentraft_ray.cluster.stores import store_of
+from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
+from agentraft_ray.pipeline import StepOptions
+from agentraft_ray.providers.base import ProviderConfig, SdkClient
+from agentraft_ray.providers.models import Thinking, traits_of
+from agentraft_ray.runtime.compiled_pipeline import RunSettings
+from agentraft_ray.runtime.definitions import Definition
+from agentraft_ray.serve.cluster_host import ClusterHost, opened_on_cluster
+from agentraft_ray.serve.settings import ServeSettings
+from agentraft_ray.verifier import CallableVerifier
+from agentraft_ray.verifier.vllm.settings import EngineSettings
+from tests.actors.conftest import Start
+from tests.actors.local_cluster import WAIT_S, path_to, until
+from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of
+from tests.serve.served import served
+
+ROOT = Path(__file__).resolve().parents[2]
+REJECT = VerificationResult.fail(ErrorType.INCOMPLETE)
+PASS = VerificationResult.ok()
+
+# --- scenarios -----------------------------------------------------------------------------------------------------------------------
+
+
+class Runner:
+    """Runs a scenario through `wrap`, in this process or on an in-process cluster, and records the calls of its verifier."""
+
+    def __init__(self, client: Any, options: dict[str, Any]) -> None:
+        self._client, self._options = client, options
+        self._ids = (f"run-{id(self)}-{number}" for number in count())
+        self.verified: list[str] = []
+
+    def coordinator(self, pipeline: Pipeline, verifier: Verifier, settings: RunSettings, on_event: None) -> Any:
+        """See `ClusterPort`."""
+        return load_compiled(encode(Definition(path_to(pipeline), path_to(verifier), settings)))
+
+    async def __call__(self, *steps: Step, verdict: Callable[[VerifyInput], Any] = lambda _: PASS, runs: int = 1) -> RunResult:
+        """Run the steps several times in sequence, and return the last result."""
+
+        async def verify(request: VerifyInput) -> Any:
+            self.verified.append(request.step.name)
+            return await found if inspect.isawaitable(found := verdict(request)) else found
+
+        pipeline, options = Pipeline(steps, next(self._ids)), {"verifier": CallableVerifier(verify), **self._options}
+        run_ids = [next(self._ids) for _ in range(runs)]
+        if self._client is None:
+            async with wrap(pipeline, store="memory", **options) as coordinator:
+                return [await coordinator.run(Task("goal", id=run_id)) for run_id in run_ids][-1]
+        compiled = wrap(pipeline, cluster=self, **options)
+        return [await self._client.run(compiled, run_id, until_waiting=True) for run_id in run_ids][-1]
+
+
+async def fresh(ctx: StepContext) -> str:
+    return f"Output {ctx.lineage}.{ctx.attempt}."
+
+
+async def attempts_of_a_rejected_step(run: Runner) -> int:
+    return (await run(Step("a", fresh), verdict=lambda _: REJECT)).steps[0].attempts
+
+
+async def attempts_with_a_step_limit(run: Runner) -> int:
+    return (await run(Step("a", fresh, max_retries=0), verdict=lambda _: REJECT)).steps[0].attempts
+
+
+async def rollbacks_of_a_rejected_step(run: Runner) -> int:
+    return (await run(Step("a", fresh), verdict=lambda request: PASS if request.attempt else REJECT)).rollbacks
+
+
+async def first_output_after_blame(run: Runner) -> str:
+    """The second step blames the first, whose first output is rejected when it is verified again."""
+
+    def verdict(request: VerifyInput) -> VerificationResult:
+        if request.step.name == "a":
+            return REJECT if run.verified == ["a", "b", "a"] else PASS
+        return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a") if run.verified == ["a", "b"] else PASS
+
+    await run(Step("a", fresh), Step("b", fresh), verdict=verdict)
+    return "rolled back" if run.verified.count("a") == 3 else "kept"
+
+
+async def checks_of_the_previous_step(run: Runner) -> int:
+    await run(Step("a", fresh), Step("b", fresh, max_retries=0), verdict=lambda request: PASS if request.step.name == "a" else REJECT)
+    return run.verified.count("a")
+
+
+async def status_after_an_abstention(run: Runner) -> str:
+    return "waiting" if (await run(Step("a", fresh), verdict=lambda _: VerificationResult.abstain("unsure"))).is_parked else "failed"
+
+
+async def fate_after_rejected_runs(run: Runner) -> str:
+    """Three runs are rejected, and the verifier would accept all later ones."""
+    result = await run(Step("a", fresh, max_retries=0), verdict=lambda _: PASS if len(run.verified) > 3 else REJECT, runs=4)
+    return result.error_kind or result.status
+
+
+async def accepts_a_large_output(run: Runner) -> bool:
+    return (await run(Step("a", lambda ctx: "x" * 2_000))).success
+
+
+async def accepts_three_calls(run: Runner) -> bool:
+    async def calls(ctx: StepContext) -> list[str]:
+        return [await ctx.call(str, number, name="text") for number in range(3)]
+
+    return (await run(Step("a", calls, max_retries=0))).success
+
+
+async def calls_of_a_hanging_verifier(run: Runner) -> int:
+    """Return the number of calls of a verifier whose first call never ends."""
+    await run(Step("a", fresh), verdict=lambda _: asyncio.Event().wait() if len(run.verified) == 1 else PASS)
+    return len(run.verified)
+
+
+async def calls_of_a_failing_verifier(run: Runner) -> int:
+    await run(Step("a", fresh), verdict=lambda _: VerificationResult.fault("broken"))
+    return len(run.verified)
+
+
+async def pauses_after_a_fault(run: Runner) -> bool:
+    """Return whether the pause is at least 0.6 seconds, which is longer than the default."""
+    loop, times = asyncio.get_running_loop(), []
+
+    def verdict(_: VerifyInput) -> VerificationResult:
+        times.append(loop.time())
+        return PASS if len(times) > 1 else VerificationResult.fault("broken")
+
+    await run(Step("a", fresh), verdict=verdict)
+    return times[1] - times[0] >= 0.55
+
+
+# --- kinds of entries ----------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Runs:
+    """A scenario that returns `expected` if `wrap` receives `given`, and `default` without it. `default=None` skips that run."""
+
+    scenario: Callable[[Runner], Awaitable[Any]]
+    given: dict[str, Any]
+    expected: Any
+    default: Any
+    base: dict[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Reaches:
+    """A cluster setting that `read` finds in the object that applies it. These checks need no Ray."""
+
+    value: Any
+    read: Callable[[Deployment], Any]
+
+
+@dataclass(frozen=True)
+class ShownBy:
+    """A test that shows the effect: its file under `tests`, and its name. It must mention the setting."""
+
+    file: str
+    test: str
+
+
+def here(test: str) -> ShownBy:
+    return ShownBy("actors/test_settings.py", test)
+
+
+def limits(**values: Any) -> dict[str, Any]:
+    return {"limits": Limits(**values)}
+
+
+def children(deployed: Deployment, role: str) -> list[Any]:
+    return [child for child in deployed._children() if child.role == role]
+
+
+def placement(deployed: Deployment, role: str) -> Any:
+    return deployed._actor_factory.places[children(deployed, role)[0].name]
+
+
+def isolated_keys(deployed: Deployment) -> tuple[str, ...]:
+    deployed._worker("isolated", names.group_of(None, None, {}, "process"))
+    return tuple(decode(deployed._actor_factory.places["isolated"].args()[0], WorkerSettings).keeps)
+
+
+def store_limit(name: str) -> Callable[[Deployment], Any]:
+    return lambda deployed: deployed._spec.store.limits[name]  # type: ignore[index]
+
+
+FAILS_FAST = {"on_breaker_open": "fail"}
+OPENS_FAST = {"failure_threshold": 3}
+NO_PAUSE = {"verifier_retry_delay_s": 0.0}
+HTTP = "serve/test_http_api.py"
+TOO_MUCH = ShownBy(HTTP, "test_requests_that_are_too_large_too_slow_or_too_many_are_refused")
+PROXY = ShownBy(HTTP, "test_a_proxy_that_signs_people_in_says_who_asks")
+PROVIDER_BREAKER = ShownBy(
+    "providers/test_connections.py", "test_the_breaker_of_a_model_opens_on_failures_of_its_provider_and_one_request_tries_again"
+)
+SPREAD = ShownBy(
+    "ray/test_nodes.py", "test_workers_and_verifiers_are_spread_over_the_nodes_and_all_others_stay_with_the_program_that_launched_them"
+)
+TELEMETRY = ShownBy("ray/test_telemetry.py", "test_a_run_on_ray_shows_its_trace_its_metrics_and_its_logs")
+EXPIRY = ShownBy(
+    "unit/test_store_memory.py", "test_a_finished_run_leaves_its_tombstone_after_retention_and_nothing_after_the_idempotency_time"
+)
+SCALING = ShownBy("ray/test_nodes.py", "test_workers_come_while_steps_wait_for_them_and_go_when_nobody_does")
+RAY_OPTIONS = here("test_ray_options_reach_a_new_ray")
+
+SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
+    "wrap": {
+        "verifier": Runs(attempts_of_a_rejected_step, {"verifier": CallableVerifier(lambda _: True)}, 1, 3),
+        "max_retries": Runs(attempts_of_a_rejected_step, {"max_retries": 0}, 1, 3),
+        "budget": Runs(attempts_of_a_rejected_step, {"budget": Budget(attempts=2)}, 2, 3),
+        "config": Runs(attempts_of_a_rejected_step, {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=1))}, 2, 3),
+        "limits": Runs(accepts_a_large_output, limits(max_payload_bytes=1_000), False, True),
+        "failure_threshold": Runs(fate_after_rejected_runs, OPENS_FAST, "CircuitBreakerOpen", "succeeded", FAILS_FAST),
+        "on_breaker_open": Runs(fate_after_rejected_runs, FAILS_FAST, "CircuitBreakerOpen", None, OPENS_FAST),
+        "cooldown_seconds": Runs(fate_after_rejected_runs, {"cooldown_seconds": 0.0}, "succeeded", None, OPENS_FAST),
+        "rollback_on_failure": Runs(rollbacks_of_a_rejected_step, {"rollback_on_failure": False}, 0, 1),
+        "max_rollback_depth": Runs(first_output_after_blame, {"max_rollback_depth": 0}, "kept", "rolled back"),
+        "rollback_on_exhaustion": Runs(checks_of_the_previous_step, {"rollback_on_exhaustion": True}, 2, 1),
+        "on_undecided": Runs(status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"),
+        "outage_timeout_s": ShownBy("actors/test_providers.py", "test_a_run_is_given_back_when_short_waits_have_no_end"),
+        "prices": ShownBy("ray/test_prices.py", "test_workers_and_child_runs_use_the_prices"),
+        "require_model": ShownBy("unit/test_agentraft_sdk.py", "test_high_steps_without_a_model_warn_once_and_require_model_refuses"),
+        "require_calibration": ShownBy("actors/test_verdict_costs.py", "test_high_steps_on_a_cluster_need_their_calibration_too"),
+        "keep_rejected": ShownBy("unit/test_fork_resume.py", "test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on"),
+        "redact": ShownBy("runtime/journal/test_trace.py", "test_redaction_masks_arguments_without_changing_identity"),
+        "on_event": ShownBy("runtime/journal/test_trace.py", "test_events_report_calls_without_values"),
+        "store": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
+        "durability": ShownBy("unit/test_runtime_review.py", "test_a_store_of_ones_own_promises_no_durability"),
+        "encryption_key": ShownBy("runtime/journal/test_trace.py", "test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep"),
+        "cluster": ShownBy("ray/test_providers.py", "test_runs_wait_for_a_provider_that_limits_us_and_go_on"),
+    },
+    "AgentRaftConfig": {
+        "retry": Runs(attempts_of_a_rejected_step, {"config": AgentRaftConfig(retry=RetryPolicy(max_retries=0))}, 1, None),
+        "rollback_on_failure": Runs(rollbacks_of_a_rejected_step, {"config": AgentRaftConfig(rollback_on_failure=False)}, 0, None),
+        "limits": Runs(accepts_a_large_output, {"config": AgentRaftConfig(limits=Limits(max_payload_bytes=1_000))}, False, None),
+        **dict.fromkeys(("verifier", "store", "breaker", "on_event"), here("test_config_supplies_objects")),
+    },
+    "Limits": {
+        "max_payload_bytes": Runs(accepts_a_large_output, limits(max_payload_bytes=1_000), False, None),
+        "max_step_calls": Runs(accepts_three_calls, limits(max_step_calls=2), False, True),
+        "max_rollbacks": Runs(first_output_after_blame, limits(max_rollbacks=0), "kept", None),
+        "max_verifier_faults": Runs(calls_of_a_failing_verifier, limits(max_verifier_faults=2, **NO_PAUSE), 2, 3, limits(**NO_PAUSE)),
+        "verifier_timeout_s": Runs(calls_of_a_hanging_verifier, limits(verifier_timeout_s=0.5, **NO_PAUSE), 2, None),
+        "verifier_retry_delay_s": Runs(pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None),
+        "max_step_blocks": ShownBy("runtime/journal/test_guards.py", "test_blocks_are_limited_across_attempts"),
+        "max_step_threads": ShownBy("actors/test_worker.py", "test_worker_applies_max_step_threads_of_the_pipeline"),
+        "max_worker_losses": here("test_max_worker_losses_counts_a_loss_as_an_error"),
+        "max_claims": ShownBy("unit/test_fork_resume.py", "test_a_run_claimed_again_and_again_without_progress_is_parked_as_poisoned"),
+        "verifier_wait_s": ShownBy("providers/test_runs.py", "test_a_submitted_run_continues_by_itself"),
+        "verifier_park_retry_s": ShownBy("unit/test_runtime_review.py", "test_a_submitted_run_asks_its_verifier_again_after_a_while"),
+        "outage_retry_s": ShownBy("runtime/journal/test_outages.py", "test_long_outage_suspends_the_step_after_its_other_calls"),
+        "replay_idle_s": ShownBy("runtime/journal/test_order.py", "test_replay_waits_for_a_timer_that_covers_several_calls"),
+        "retention_s": EXPIRY,
+        "idempotency_ttl_s": EXPIRY,
+        "store_wait_s": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
+        "lease_ttl_s": here("test_lease_comes_from_wrap_or_from_the_store"),
+    },
+    "Step": {
+        "goal": ShownBy("unit/test_fork_resume.py", "test_a_fork_behind_a_rollback_keeps_what_led_to_it_or_is_refused"),
+        "criticality": ShownBy("unit/test_verifier_tiered.py", "test_criticality_decides_who_is_asked"),
+        "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),
+        "after": ShownBy("unit/test_runtime_dag.py", "test_steps_that_do_not_need_each_other_overlap"),
+        "timeout_s": ShownBy("runtime/journal/test_replay.py", "test_timeout_replays_the_whole_journal_and_keeps_the_hint"),
+        "max_errors": ShownBy("unit/test_runtime_failures.py", "test_rejections_and_raises_share_the_retries_unless_max_errors_is_given"),
+        "needs_approval": ShownBy("runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"),
+        "approve_before": ShownBy("unit/test_protocol_costs.py", "test_a_step_that_nobody_let_run_cannot_be_committed"),
+        "vote": ShownBy("runtime/journal/test_trace.py", "test_vote_is_verified_with_the_calls_of_a_winning_sample"),
+        "version": ShownBy("unit/test_fork_resume.py", "test_a_changed_function_is_not_a_changed_pipeline_but_a_changed_version_is"),
+        "isolate": ShownBy("ray/test_runs.py", "test_the_place_that_raised_on_a_worker_is_in_the_result"),
+        "num_cpus": ShownBy("ray/test_runs.py", "test_steps_run_pipelines_whose_steps_need_the_same_worker"),
+        "num_gpus": SPREAD,
+        "resources": ShownBy("ray/test_nodes.py", "test_steps_run_where_their_resources_are_and_move_when_the_node_goes"),
+        "verifier": ShownBy("unit/test_step_verifier.py", "test_high_steps_are_judged_by_a_model_where_they_have_one_of_their_own"),
+        "may_be_empty": ShownBy("unit/test_verifier_rules.py", "test_a_step_may_say_that_nothing_can_be_the_right_answer"),
+    },
+    "ProviderLimits": {
+        "max_concurrency": ShownBy(
+            "providers/test_connections.py", "test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order"
+        ),
+        "max_waiting": ShownBy("providers/test_connections.py", "test_a_limiter_that_is_full_refuses_and_says_when_to_come_back"),
+        "call_timeout_s": ShownBy("providers/test_faults.py", "test_a_slow_answer_is_a_fault_in_time"),
+        "connect_timeout_s": here("test_provider_limits_reach_the_request"),
+        "thinking_tokens": here("test_provider_limits_reach_the_request"),
+        "failure_threshold": PROVIDER_BREAKER,
+        "cooldown_s": PROVIDER_BREAKER,
+    },
+    "ClusterSettings": {
+        "name": Reaches("other", lambda deployed: deployed._spec.deployment),
+        "coordinators": Reaches(3, lambda deployed: len(children(deployed, "coordinator"))),
+        "workers": Reaches(3, lambda deployed: len(children(deployed, "worker"))),
+        "worker_cpus": Reaches(0.3, lambda deployed: placement(deployed, "worker").num_cpus),
+        "group_workers": Reaches(3, lambda deployed: deployed._groups._count_min),
+        "max_group_workers": SCALING,
+        "group_idle_s": SCALING,
+        "verifiers": Reaches(3, lambda deployed: len(children(deployed, "verifier"))),
+        "verifier_cpus": Reaches(0.3, lambda deployed: placement(deployed, "verifier").num_cpus),
+        "engines": Reaches(3, lambda deployed: deployed._engines._count),
+        "engine_cpus": here("test_engine_reserves_engine_cpus"),
+        "store": Reaches("redis://store:1", lambda deployed: deployed._spec.store.place),
+        "directory": Reaches("/data/logs", lambda deployed: deployed._spec.store.place),
+        "prefix": Reaches("other", lambda deployed: store_of(deployed._settings).keys.prefix),
+        "durability": Reaches("memory", lambda deployed: store_of(deployed._settings).durability),
+        "encryption_key": Reaches("A" * 43 + "=", lambda deployed: deployed._spec.encryption_key),
+        "retention_s": Reaches(7, store_limit("retention_s")),
+        "idempotency_ttl_s": Reaches(7, store_limit("idempotency_ttl_s")),
+        "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
+        "lease_ttl_s": Reaches(7.0, lambda deployed: deployed._spec.limits.lease_ttl_s),
+        "isolated_keys": Reaches(("TOKEN",), isolated_keys),
+        "startup_timeout_s": ShownBy("ray/test_nodes.py", "test_resources_that_no_node_has_are_refused_with_what_is_missing"),
+        "unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "coordinator")[0].unresponsive_timeout_s),
+        "worker_unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "worker")[0].unresponsive_timeout_s),
+        "max_restarts": Reaches(7, lambda deployed: children(deployed, "worker")[0].max_restarts),
+        "max_runs": Reaches(7, lambda deployed: deployed._spec.max_runs),
+        "colocate_control_plane": Reaches(False, lambda deployed: placement(deployed, "coordinator").node_id is not None),
+        "num_cpus": RAY_OPTIONS,
+        "dashboard": RAY_OPTIONS,
+        "log_to_driver": RAY_OPTIONS,
+        "metrics": Reaches(False, lambda deployed: deployed._meter is not None),
+        "json_logs": TELEMETRY,
+        "telemetry": TELEMETRY,
+        "resume_all": ShownBy("ray/test_programs.py", "test_another_cluster_recovers_the_runs_of_one_that_was_killed"),
+    },
+    "ServeSettings": {
+        "host": ShownBy(HTTP, "test_a_server_without_tokens_makes_one_on_loopback_and_does_not_start_elsewhere"),
+        "port": ShownBy("cli/test_commands.py", "test_the_servers_start_in_a_new_project_and_end_in_good_order"),
+        "pipelines": ShownBy("serve/test_questions.py", "test_answer_to_child_resumes_parent"),
+        "tokens_file": ShownBy(HTTP, "test_tokens_are_read_from_lines_that_make_sense"),
+        "tokens": PROXY,
+        "allowed_hosts": ShownBy(HTTP, "test_a_server_with_a_token_of_its_own_answers_under_its_names_and_no_page_of_another_site"),
+        "proxy_token": PROXY,
+        "proxy_header": PROXY,
+        "approvers": ShownBy(HTTP, "test_two_people_approve_what_a_rule_says_that_two_must"),
+        "calibrations": ShownBy(HTTP, "test_the_board_of_verifiers_has_the_recall_that_their_calibrations_measured"),
+        "cases": ShownBy("serve/test_cases.py", "test_outputs_in_doubt_are_read_by_pages_and_a_label_is_there_for_the_terminal"),
+        "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
+        "client_timeout_s": ShownBy("serve/test_connections.py", "test_who_does_not_send_a_whole_request_is_disconnected"),
+        "max_body_bytes": TOO_MUCH,
+        "requests_per_s": TOO_MUCH,
+        "max_streams": ShownBy(HTTP, "test_streams_are_limited_and_one_that_its_client_leaves_makes_room"),
+        "max_runs": TOO_MUCH,
+        "adopt_s": here("test_server_on_a_cluster_resumes_runs_periodically"),
+    },
+}
+
+
+def entries(kind: type) -> Any:
+    found = [(f"{owner}.{name}", name, entry) for owner, table in SETTINGS.items() for name, entry in table.items()]
+    cases = [pytest.param(name, entry, id=label) for label, name, entry in found if isinstance(entry, kind)]
+    return pytest.mark.parametrize(("name", "entry"), cases)
+
+
+def names_of(owner: Any) -> set[str]:
+    if hasattr(owner, "model_fields"):
+        return set(owner.model_fields)
+    return set(inspect.signature(owner).parameters) - ({"name", "fn"} if owner is Step else {"pipeline"})
+
+
+OWNERS = pytest.mark.parametrize("owner", [wrap, AgentRaftConfig, Limits, Step, ProviderLimits, ClusterSettings, ServeSettings])
+
+# --- the table -----------------------------------------------------------------------------------------------------------------------
+
+
+@OWNERS
+def test_table_names_every_setting(owner: Any) -> None:
+    assert set(SETTINGS[owner.__name__]) == names_of(owner)
+
+
+@OWNERS
+def test_documentation_names_every_setting(owner: Any) -> None:
+    page = (ROOT / "docs" / "settings.md").read_text()
+    assert [name for name in names_of(owner) if f"`{name}`" not in page] == []
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("place", ["process", "cluster"])
+@entries(Runs)
+async def test_setting_changes_a_run(name: str, entry: Runs, place: str, start: Start) -> None:
+    client = await (await start(workers=1)).client() if place == "cluster" else None
+    async with asyncio.timeout(WAIT_S):
+        assert await entry.scenario(Runner(client, entry.base | entry.given)) == entry.expected
+        if entry.default is not None:
+            assert await entry.scenario(Runner(client, entry.base)) == entry.default
+
+
+@pytest.fixture
+def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
+    """Return a function that prepares a deployment without starting it."""
+    monkeypatch.setattr(ray_session, "node_id", lambda: "this node")
+    monkeypatch.setattr(ray_session, "may_place_verifiers_first", lambda _: True)
+    monkeypatch.setattr(ray_session, "has_gpus", lambda _: False)
+    monkeypatch.setattr("agentraft_ray.cluster.deployment.RayMeter", str)
+    return lambda **given: Deployment(settings := settings_of(**given), coordinator_settings(settings))
+
+
+@entries(Reaches)
+async def test_cluster_setting_reaches_its_user(name: str, entry: Reaches, deployment: Callable[..., Deployment]) -> None:
+    assert entry.read(deployment(**{name: entry.value})) == entry.value
+    try:
+        default = entry.read(deployment())
+    except KeyError:  # a store's description omits defaults
+        return
+    assert default != entry.value
+
+
+@cache
+def sources_in(file: str) -> dict[str, str]:
+    text = (ROOT / "tests" / file).read_text()
+    lines, functions = text.splitlines(), (ast.FunctionDef, ast.AsyncFunctionDef)
+    return {node.name: "\n".join(lines[node.lineno : node.end_lineno]) for node in ast.parse(text).body if isinstance(node, functions)}
+
+
+@entries(ShownBy)
+def test_named_test_uses_the_setting(name: str, entry: ShownBy) -> None:
+    assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])
+
+
+# --- effects that no other test shows ------------------------------------------------------------------------------------------------
+
+
+async def test_config_supplies_objects() -> None:
+    store, events, breaker = InMemoryCheckpointStore(), [], CircuitBreaker(failure_threshold=1)
+    config = AgentRaftConfig(verifier=CallableVerifier(lambda _: REJECT), store=store, breaker=breaker, on_event=events.append)
+    result = await wrap(Pipeline([fresh]), config=config, on_breaker_open="fail").run(Task("goal", id="run"))
+    assert result.error_kind == "CircuitBreakerOpen"
+    assert events
+    assert await store.read("run")
+
+
+@pytest.mark.server
+@pytest.mark.parametrize(("allowed", "succeeds"), [(0, False), (1, True)])
+async def test_max_worker_losses_counts_a_loss_as_an_error(start: Start, allowed: int, succeeds: bool) -> None:
+    cluster, started = await start(workers=1), []
+
+    async def hangs_once(ctx: StepContext) -> str:
+        started.append(ctx.attempt)
+        if len(started) == 1:
+            await asyncio.Event().wait()
+        return "Done."
+
+    client = await cluster.client()
+    run = await client.submit(client.host([Step("a", hangs_once, max_retries=0)], limits=Limits(max_worker_losses=allowed)), "run")
+    await until(lambda: started, "the step starts")
+    cluster.kill(cluster.workers[0])
+    assert (await client.result(run)).success is succeeds
+
+
+@pytest.mark.parametrize("side", ["wrap", "store"])
+async def test_lease_comes_from_wrap_or_from_the_store(side: str) -> None:
+    given = {side: Limits(lease_ttl_s=700.0)}
+    store = InMemoryCheckpointStore(limits=given.get("store"), clock=lambda: 0.0)
+
+    async def lease(ctx: StepContext) -> list[float]:
+        return list(store.table.leases.values())
+
+    assert (await wrap(Pipeline([lease]), store=store, limits=given.get("wrap")).run(Task("goal"))).output == [700.0]
+
+
+def test_provider_limits_reach_the_request() -> None:
+    config = ProviderConfig("openai", "model", max_tokens=10, limits=ProviderLimits(connect_timeout_s=0.7, thinking_tokens=7))
+    assert config.output_token_limit(traits_of("openai", "model")._replace(thinking=Thinking.LEAST)) == 17
+    assert SdkClient(dict, httpx.Timeout, config, None)._timeout(30.0, config.limits).connect == 0.7
+
+
+async def test_engine_reserves_engine_cpus(deployment: Callable[..., Deployment], monkeypatch: pytest.MonkeyPatch) -> None:
+    deployed = deployment(engine_cpus=3.0)
+    monkeypatch.setattr(deployed._supervisor, "add", lambda _: asyncio.sleep(0))
+    await deployed.start_engine("engine", EngineSettings(model="/models/judge"))
+    assert deployed._actor_factory.places["engine"].num_cpus == 3.0
+
+
+def test_ray_options_reach_a_new_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: dict[str, Any] = {}
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "init", given.update)
+    monkeypatch.setattr(ray_session, "_on_loopback", contextlib.nullcontext)
+    ray_session.start_or_join(settings_of(num_cpus=3, dashboard=True, log_to_driver=False), None)
+    assert (given["num_cpus"], given["include_dashboard"], given["log_to_driver"]) == (3, True, False)
+
+
+async def test_max_connections_evicts_the_oldest_idle_connection() -> None:
+    async with served(max_connections=2) as server, asyncio.timeout(WAIT_S):
+        port = int(server.url.rpartition(":")[2])
+        connections = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3)]
+        with contextlib.suppress(ConnectionResetError):
+            assert await connections[0][0].read() == b""
+        for _, writer in connections:
+            writer.close()
+
+
+async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
+    calls = []
+
+    class Unreliable:
+        def resume_all(self) -> int:
+            calls.append(None)
+            raise StoreUnavailable("unavailable", url="")
+
+    host = ClusterHost(Unreliable(), None, {"pipeline": None}, adopt_s=0.001)  # type: ignore[arg-type, dict-item]
+    await host.open()
+    await until(lambda: len(calls) >= 3, "three sweeps")
+    await host.close()
+
+
+def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    def retention_s(**options: Any) -> int:
+        return int(wrap(Pipeline([fresh]), store="memory", **options).client.store.limits.retention_s)  # type: ignore[attr-defined]
+
+    monkeypatch.setenv("AGENTRAFT_RETENTION_S", "7")
+    assert [retention_s(**one) for one in (limits(max_claims=9), {"config": AgentRaftConfig()}, limits(retention_s=8))] == [7, 7, 8]
+
+
+# --- settings that cannot take effect ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", DEPLOYMENT_LIMITS)
+def test_cluster_rejects_deployment_limits(name: str) -> None:
+    for options in (limits(**{name: 7}), {"config": AgentRaftConfig(**limits(**{name: 7}))}):
+        with pytest.raises(InvalidConfig, match=rf"Limits.{name} must be left unset.*Cluster.launch\({name}="):
+            wrap(Pipeline([fresh]), cluster=Runner(None, {}), **options)
+
+
+@pytest.mark.parametrize("name", ["retention_s", "idempotency_ttl_s", "store_wait_s"])
+def test_store_object_must_have_the_store_limits(name: str) -> None:
+    given = limits(**{name: 7})
+    with pytest.raises(InvalidConfig, match=f"Limits.{name} must match the store object"):
+        wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(), **given)
+    assert wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(**given), **given).compiled.limits == Limits()
+
+
+def test_policy_that_only_the_store_received_is_rejected() -> None:
+    with pytest.raises(InvalidConfig, match=r"Limits.max_step_calls must be passed to wrap"):
+        wrap(Pipeline([fresh]), store=InMemoryCheckpointStore(limits=Limits(max_step_calls=7)))
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"address": "127.0.0.1:1", "num_cpus": 3}, "num_cpus must be left unset"),
+        ({"address": "127.0.0.1:1", "dashboard": True}, "dashboard must be left unset"),
+        ({"store": "redis://store:1", "directory": "logs"}, "directory must be omitted"),
+        ({"group_workers": 3, "max_group_workers": 2}, "max_group_workers.*at least group_workers"),
+    ],
+)
+def test_launch_rejects_settings_without_effect(settings: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        Cluster.launch(**settings)
+
+
+def test_map_rejects_settings_beside_a_coordinator() -> None:
+    with cluster_of(FakeCoordinator()) as cluster, pytest.raises(InvalidConfig, match="got max_retries"):
+        cluster.map(coordinator_of(cluster), [], max_retries=0)
+
+
+def test_server_on_a_cluster_rejects_max_runs() -> None:
+    with pytest.raises(InvalidConfig, match="max_runs must be left unset"):
+        opened_on_cluster(ServeSettings(max_runs=7), settings_of())
+
+
+@pytest.mark.parametrize("owner", [Limits, ProviderLimits])
+def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
+    for one in fields(owner):
+        for value in (-1, "1", None, True, float("nan"), float("inf")):
+            with pytest.raises(InvalidConfig, match=rf"{owner.__name__}.{one.name} must be a .*, got {value!r}"):
+                owner(**{one.name: value})
+
+
+# --- typed keyword arguments ---------------------------------------------------------------------------------------------------------
+
+
+def test_typed_options_match_the_settings() -> None:
+    assert set(ClusterOptions.__annotations__) == names_of(ClusterSettings)
+    assert set(StepOptions.__annotations__) == names_of(Step)
+    assert set(PolicyOptions.__annotations__) == names_of(wrap) - {"store", "durability", "encryption_key", "cluster", "on_event"}
+
+
+def test_step_applies_options_when_called_with_a_function() -> None:
+    assert step(fresh, max_retries=7).max_retries == 7
