@@ -23,6 +23,7 @@ _MAX_SHOWN = 40  # operands from the output, the nearest ones
 _MAX_GIVEN = 2_000  # operands from the sources
 _MAX_TERMS = 12  # of which any three may be added
 _MAX_COUNT = 366
+_MIN_ROUNDED_STEPS = 10  # too many results round to a number with a single digit, so that must be exact
 _NEIGHBOURS = 20  # on each side
 _MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1  # the share of the neighbours that may be explained too
 
@@ -61,7 +62,9 @@ def computed(unsupported: Sequence[Amount], supported: Iterable[Amount], sources
 
 def _is_computed(claim: Amount, known: list[Amount], sources: Sources) -> bool:
     shown = sorted(sorted(known, key=lambda one: abs(one.position - claim.position))[:_MAX_SHOWN], key=lambda one: one.position)
-    results = {(value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in _results(claim, shown)}
+    results = set(_results(claim, shown))
+    if claim.value >= _MIN_ROUNDED_STEPS * claim.step:
+        results = {(value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in results}
     if _is_specific(claim.value, claim.step, results.__contains__, _MAX_SHOWN_COINCIDENCE):
         return True
     is_quantity = _PERCENT not in claim.units and (claim.units or claim.step < 1)  # a bare integer may be an id or a year
@@ -79,12 +82,14 @@ def _is_computed(claim: Amount, known: list[Amount], sources: Sources) -> bool:
 
 def _results(claim: Amount, shown: list[Amount]) -> Iterator[Decimal]:
     """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output shows."""
-    terms = [one.value for one in shown if one.units & claim.units] or [one.value for one in shown if not one.units or not claim.units]
+    terms = [one.value for one in shown if one.units & claim.units]
+    if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):  # "600 + 450 = $1,050"
+        terms = [one.value for one in shown if _is_alike(one.units, claim.units)]
     yield from _sums(terms)
     if _PERCENT in claim.units or not claim.units:
         scale = 100 if claim.units else 1
         for one, other in permutations(shown, 2):
-            if _is_alike(one.units, other.units):
+            if one.units == other.units or one.units & other.units:
                 yield scale * one.value / other.value
                 yield scale * abs(one.value - other.value) / other.value
     if _PERCENT in claim.units:

@@ -42,9 +42,14 @@ async def test_fields_of_data_are_operands() -> None:
     assert not await passes({"count": 4, "price": 61, "total": 245})
 
 
-@pytest.mark.parametrize("output", ["$500 + $700 = $1,200", "$249.50 and $38.20 take 287.70 days."])
+@pytest.mark.parametrize("output", ["$500 + $700 = $1,200", "$249.50 and $38.20 take 287.70 days.", "Pay $38.20 for order 4, less 10%."])
 async def test_operands_must_be_grounded_and_have_the_unit(output: str) -> None:
     assert not await passes(output)
+
+
+async def test_a_single_digit_is_not_rounded() -> None:
+    assert await passes("$5 of $200 is 2.5%.", ["$5, $200"])
+    assert not await passes("$5 of $200 is 3%.", ["$5, $200"])
 
 
 async def test_sources_that_explain_any_number_explain_none() -> None:
