@@ -10,7 +10,6 @@ from collections.abc import Awaitable
 
 from agentraft_ray.errors import (
     AgentRaftError,
-    OwnershipLost,
 )
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.protocol.messages import (
@@ -115,8 +114,6 @@ class LocalExecutor:
 
     def __init__(self, manager: RunManager[LocalPipeline]) -> None:
         self.manager = manager
-        self._owner = manager.owner
-        self._logs = manager.logs
         self._fed = 0  # answers since the runs last advanced
         self.pool = TaskPool(self)
 
@@ -209,8 +206,8 @@ class LocalExecutor:
 
     async def _step(self, call: _Call, command: RunStep) -> AnyEvent:
         run, step = call.run, command.step
-        if self._owner.is_late or self._owner.lapses != run.lapses:
-            await self._see_owner(run)
+        if self.manager.may_be_taken_over(run):
+            await self.manager.confirm_ownership(run)
         parents = run.hosted.plan.parents(step)
         near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
         running = call.running = run.hosted.runner.prepare(
@@ -236,15 +233,3 @@ class LocalExecutor:
         if run.hosted.counter is not None:
             run.hosted.counter.took(command.step, event.seconds)
         return event
-
-    async def _see_owner(self, run: LocalRun) -> None:
-        """The lease is late, or had expired: another coordinator may own the run. Raises OwnershipLost where one does, StoreError."""
-        if self._owner.is_late:
-            await self._owner.alive()
-        lapses, run_id = self._owner.lapses, run.run_id
-        if lapses == run.lapses:
-            return
-        meta = await self._logs.meta(run_id)
-        if meta.token != run.machine.token:
-            raise OwnershipLost(f"run {run_id}: {meta.token.owner} took it over", run_id=run_id, owner=meta.token.owner)
-        run.lapses = lapses

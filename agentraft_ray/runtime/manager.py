@@ -48,6 +48,7 @@ from agentraft_ray.runtime.outputs import RunOutputs
 from agentraft_ray.runtime.recovery import Recovery, refuse_unreadable, rewound_record
 from agentraft_ray.runtime.run_log import (
     MAX_REMEMBERED_RUNS,
+    Acknowledged,
     AcknowledgedLogs,
     PendingAdmission,
     RunLogs,
@@ -155,6 +156,7 @@ class RunManager(Generic[P]):
         self.stuck: OrderedDict[str, str] = OrderedDict()  # run id -> why its pipeline is not available
         self._ended: OrderedDict[str, None] = OrderedDict()  # see `resume_lost`
         self._unconfirmed: OrderedDict[str, None] = OrderedDict()  # separate, so that the many ended runs do not displace these
+        self._yielded: OrderedDict[str, None] = OrderedDict()  # left to another owner, or found finished
         self._missed: set[str] = set()  # runs that the queue named while they were being admitted
         self._resting: set[ManagedRun[P]] = set()  # runs that have waited for a human; most still do
         self._has_left = asyncio.Event()
@@ -477,14 +479,14 @@ class RunManager(Generic[P]):
         pending.rewound = pending.rewound or self.recovery.lost(run_id, meta)
         if pending.passive and not pending.rewound and (watch := await self._reason_to_yield(pending, meta)) is not None:
             return watch
-        trace = traced(hosted.plan, run_id, admitted.trace)
+        trace, lapses = traced(hosted.plan, run_id, admitted.trace), self.owner.lapses
         answer = await self.recovery.claim(run_id, meta, trace)
         if answer.kind is AnswerKind.LEASED:
             return self._wait_for_owner(pending, answer.token.owner)
         if answer.kind is AnswerKind.FOREIGN:
             raise self.logs.refuse_foreign(run_id)
         if answer.kind is AnswerKind.APPENDED:
-            await self._start_claimed(pending, hosted, answer, trace)
+            await self._start_claimed(pending, hosted, answer, trace, lapses)
         else:
             await asyncio.sleep(_CLAIM_PAUSE_S * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
         return None
@@ -523,6 +525,7 @@ class RunManager(Generic[P]):
     def _wait_for_owner(self, pending: PendingRun[P], owner: str) -> _Watch | None:
         run_id = pending.run_id
         if not pending.followers and not pending.passive:  # its owner continues it, or the manager that watches that owner
+            self._note(self._yielded, run_id, None)
             self._forget(pending)
             return None
         if not pending.has_warned and not pending.passive:
@@ -545,9 +548,11 @@ class RunManager(Generic[P]):
             finally:
                 pending.watch = None
 
-    async def _start_claimed(self, pending: PendingRun[P], hosted: P, claimed: Answer, trace: RunTrace | None) -> None:
+    async def _start_claimed(self, pending: PendingRun[P], hosted: P, claimed: Answer, trace: RunTrace | None, lapses: int) -> None:
         commits, run_id = self._new_commits(), pending.run_id
         state, commands, lost = await self.recovery.restore(run_id, claimed, None if commits is None else _noting(commits))
+        if self.owner.lapses != lapses:  # another owner may have claimed the run since the log was read
+            return
         del self.pending[run_id]
         self.stuck.pop(run_id, None)
         run = self._new_run(pending, hosted, state, trace, commits)
@@ -583,6 +588,7 @@ class RunManager(Generic[P]):
                     follower.attached(run_id, state.index, None)
                 follower.finished(RunReport(state, output, commits, None))
         self.known.forget(run_id)
+        self._note(self._yielded, run_id, None)
         self._forget(pending)
 
     def _give_up(self, pending: PendingRun[P], error: Exception) -> None:
@@ -664,12 +670,16 @@ class RunManager(Generic[P]):
             await self.drop_taken_over(waiting)
 
     async def drop_taken_over(self, runs: Iterable[ManagedRun[P]] | None = None) -> int:
-        """Stop executing the given runs, or all runs, if they have another owner, and watch them. Return how many. Raises StoreError."""
+        """Drop and restore the given runs, or all runs, if they have another owner or their logs have lost records.
+
+        Returns the number of such runs. Raises StoreError.
+        """
         checked, lost = list(self.runs.values() if runs is None else runs), 0
-        for run, meta in zip(checked, await self.store.metas([run.run_id for run in checked]), strict=True):
+        logs = [Acknowledged(run.acknowledged.token, run.acknowledged.index, run.acknowledged.head) for run in checked]
+        for run, log, meta in zip(checked, logs, await self.store.metas([run.run_id for run in checked]), strict=True):
             if isinstance(meta, StoreError):
                 raise meta
-            if run.is_gone or (meta is not None and meta.token == run.machine.token):
+            if run.is_gone or (meta is not None and meta.token == run.machine.token and not log.lost(meta)):
                 continue
             self.scheduler.drop(run)
             self._recover_again(run, passive=run.is_reported and run.announced_waits is not None)
@@ -715,20 +725,23 @@ class RunManager(Generic[P]):
         return True
 
     async def resume_lost(self) -> None:
-        """Resume runs that are open in the store under this owner without being held here. Raises StoreError.
+        """Resume runs that are unfinished in the store under this owner without being held here. Raises StoreError.
 
-        That happens when a replica becomes the primary without the end of a run, or when an admission was written but not answered.
+        That happens when a replica becomes the primary without the end of a run or another owner's claim, or when an admission or a claim
+        was written but not answered.
         """
-        ended, unconfirmed = self._ended, self._unconfirmed
-        if not ended and not unconfirmed:
+        ended, unconfirmed, yielded = self._ended, self._unconfirmed, self._yielded
+        if not ended and not unconfirmed and not yielded:
             return
-        run_ids = [run_id for run_id in await self.store.open_runs() if run_id in ended or run_id in unconfirmed]
+        run_ids = [run_id for run_id in await self.store.open_runs() if run_id in ended or run_id in unconfirmed or run_id in yielded]
         for run_id, meta in zip(run_ids, await self.store.metas(run_ids), strict=True):
-            if isinstance(meta, RunMeta) and meta.status == "open":
-                ended.pop(run_id, None)
-                unconfirmed.pop(run_id, None)
+            if not isinstance(meta, RunMeta) or meta.status == "finished":
+                continue
+            if meta.token.owner == self.owner.id or (meta.status == "open" and (run_id in ended or run_id in unconfirmed)):
+                for noted in (ended, unconfirmed, yielded):
+                    noted.pop(run_id, None)
                 if self.recover([run_id]):
-                    message = "run %s continues: the store has lost its end, or has admitted it without an answer"
+                    message = "run %s continues: the store has lost its last records, or has written them without an answer"
                     _log.warning(message, run_id, extra={"run_id": run_id})
 
     # --- calls from the scheduler and the executor ---------------------------------------------------------------------------
@@ -842,6 +855,22 @@ class RunManager(Generic[P]):
             self._recover_again(run)
         else:
             self._fail(run, error)
+
+    def may_be_taken_over(self, run: ManagedRun[P]) -> bool:
+        """Return True if the lease is late or has lapsed, so that no step may start before `confirm_ownership` returns."""
+        return self.owner.is_late or self.owner.lapses != run.lapses
+
+    async def confirm_ownership(self, run: ManagedRun[P]) -> None:
+        """Wait until the lease is fresh and the run is known to be owned here. Raises OwnershipLost or StoreError."""
+        if self.owner.is_late:
+            await self.owner.alive()
+        lapses, run_id = self.owner.lapses, run.run_id
+        if lapses == run.lapses:
+            return
+        meta = await self.logs.meta(run_id)
+        if meta.token != run.machine.token:
+            raise OwnershipLost(f"run {run_id}: {meta.token.owner} took it over", run_id=run_id, owner=meta.token.owner)
+        run.lapses = lapses
 
     def interrupt(self, run: ManagedRun[P], error: Exception) -> None:
         """Stop a run because its executor cannot continue it."""

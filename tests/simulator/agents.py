@@ -24,7 +24,7 @@ from agentraft_ray.taxonomy import Cost
 from tests.simulator.tally import EffectInFlight, Execution, Violation
 
 if TYPE_CHECKING:
-    from tests.simulator.host import Host
+    from tests.simulator.nodes import Node
     from tests.simulator.world import World
 
 __all__ = ["ANSWERS", "Agent", "Agents"]
@@ -99,9 +99,9 @@ class Agents:
 class Agent:
     """One execution of a step. Like the real journal, it has one message in flight at a time."""
 
-    def __init__(self, world: World, host: Host, run: str, command: RunStep, new: Execution) -> None:
+    def __init__(self, world: World, node: Node, run: str, command: RunStep, new: Execution) -> None:
         self.world = world
-        self.host = host
+        self.node = node
         self.run = run
         self.command = command
         self.new = new
@@ -130,7 +130,7 @@ class Agent:
         """Make the next call that is not replayed, or return."""
         world = self.world
         if not self.acts:
-            world.after(world.rng.uniform(0.05, 3.0), world.services._finish, self.host, self.run, self.command, self.new)
+            world.after(world.rng.uniform(0.05, 3.0), world.services._finish, self.node, self.run, self.command, self.new)
             return
         act = self.acts.pop(0)
         if act.kind == "call":
@@ -174,7 +174,7 @@ class Agent:
 
     def _raise(self, *causes: bytes) -> None:
         services = self.world.services
-        services.post(self.host, self.run, replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes))
+        services.post(self.node, self.run, replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes))
 
     def _ask(self, act: Act, then: Callable[[str], None]) -> None:
         question = Question(f"{act.id!r}?", ANSWERS)
@@ -196,13 +196,13 @@ class Agent:
 
     def _suspend(self, children: tuple[Wait, ...] = (), due: float | None = None) -> None:
         self.new.is_away = self.new.has_asked = True  # a suspension does not use up an attempt
-        self.world.services.post(self.host, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due))
+        self.world.services.post(self.node, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due))
 
     # --- effects and child runs ----------------------------------------------------------------------------------------------
 
     def _begin(self, act: Act, restarts: int = -1) -> None:
         if self.is_wanted:
-            self._request([self._event(act, "began", restarts=restarts)], partial(self._begun, act, self.host.now))
+            self._request([self._event(act, "began", restarts=restarts)], partial(self._begun, act, self.node.now))
 
     def _begun(self, act: Act, asked_at: float, reply: CallAcknowledged) -> None:
         world, log = self.world, self.world.checkers.logs[self.run]
@@ -226,7 +226,7 @@ class Agent:
     def _check_is_lost(self, act: Act) -> None:
         effect = self.world.tally.effects.get((self.run, act.id))
         is_own = effect is not None and self.is_current and effect.token == self.command.call.token
-        if effect is not None and is_own and (effect.is_reported or effect.is_awaited(self.host.now)):
+        if effect is not None and is_own and (effect.is_reported or effect.is_awaited(self.node.now)):
             raise Violation("an effect in flight is awaited and recorded", f"{self.run}: a human is asked about {act.id!r}")
 
     def _resolve(self, act: Act, position: int, answer: str) -> None:
@@ -248,7 +248,7 @@ class Agent:
             raise Violation("an effect happens once", f"{self.run}: {act.id!r}")
         if world.chance("worker_lost"):
             world.tally.effects.pop((self.run, act.id), None)
-            world.services.lose(self.host, self.run, self.command.call)
+            world.services.lose(self.node, self.run, self.command.call)
             return
         effect = world.tally.effects[self.run, act.id] = EffectInFlight(self.command.call.token, asked_at)
         world.after(world.rng.uniform(0.05, 45.0 if world.chance("never_returns") else 3.0), self._performed, act, effect)
@@ -262,8 +262,8 @@ class Agent:
             self._deliver(act, "ended", b"done")
             return
         self.world.seen["effect outlives its attempt"] += 1
-        effect.is_reported = effect.is_in_time(self.host.now) and not self.host.is_paused
-        self.host.now_or_later(None, partial(self.host.receive, self.run, self._message([self._event(act, "ended", b"done")])))
+        effect.is_reported = effect.is_in_time(self.node.now) and not self.node.is_paused
+        self.node.deliver(self.run, self._message([self._event(act, "ended", b"done")]))
 
     def _await_child(self, act: Act) -> None:
         """Wait for a child run, which any coordinator may own. If it waits, the step is suspended."""
@@ -271,15 +271,17 @@ class Agent:
         if not self.is_wanted:
             return
         world.begin(child)
-        log = world.checkers.logs[child]
-        if log.finished is not None:
+        log = world.checkers.logs.get(child)
+        if log is None:
+            world.after(_POLL_S, self._await_child, act)
+        elif log.finished is not None:
             world.seen[f"child {log.finished.outcome}"] += 1
             error = None if log.finished.outcome == "succeeded" else ErrorInfo("CallFailed", "the child failed")
             self._deliver(act, "void" if error else "ended", b"done", error)
         elif log.parked and all(wait.kind != "drained" for wait in log.parked) and not world.store.table.runs[child].inbox:
             world.seen["child suspends its parent"] += 1
             needs_command = all(wait.kind in ("answer", "approval") for wait in log.parked)
-            self._suspend(log.parked, None if needs_command else self.host.now + _CHILD_DUE_S)
+            self._suspend(log.parked, None if needs_command else self.node.now + _CHILD_DUE_S)
         else:
             world.after(_POLL_S, self._await_child, act)
 
@@ -306,7 +308,7 @@ class Agent:
     def _send(self, event: StepCalled) -> None:
         """Send a message until it is acknowledged or the step is cancelled."""
         if event.number in self.world.agents.waiting and self.is_wanted:
-            self.world.services.post(self.host, self.run, event)
+            self.world.services.post(self.node, self.run, event)
             self.world.after(_RESEND_S, self._send, event)
 
 

@@ -6,7 +6,6 @@ Reads the store's bytes and the tally. The one exception is law 1, which compare
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 
 from agentraft_ray.breaker import Permit
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
@@ -105,13 +104,6 @@ class Checkers:
         began, lost = len(self.tally.executed(run)), old.started - log.started  # not all that is reserved for is begun
         log.executions_forgiven = max(old.executions_forgiven + lost, began - log.started) if log.rewinds else 0
 
-    def decide(self, run: str, call: Callable[..., None], *args: object) -> None:
-        """Let a machine decide. A record that its own fold refuses, or an exception of any kind, is a violation."""
-        try:
-            call(*args)
-        except Exception as error:
-            raise Violation("a machine decides what its fold accepts", f"{run}: {type(error).__name__}: {error}") from error
-
     # --- law 1 -------------------------------------------------------------------------------------------------------------
 
     def live(self, run: str, state: RunState) -> None:
@@ -159,9 +151,10 @@ class Checkers:
         if live:
             raise Violation("one half-open probe", f"{permit} is granted while {live[0]} lives")
 
-    def settled(self, permit: Permit, outcome: str, run: str) -> None:
+    def settled(self, permit: Permit, outcome: str) -> None:
         """A permit comes back when its work is over, not before."""
-        step, lineage, attempt = (int(part) for part in permit.attempt_id.split("/")[1:])
+        run, *numbers = permit.attempt_id.split("/")
+        step, lineage, attempt = map(int, numbers)
         # Of several permits for one attempt (the first answer was late) only one is worked under, and nobody outside knows which.
         if outcome == "released" and len(self._granted[permit.attempt_id, permit.owner]) == 1:
             for one in self.tally.executed(run):

@@ -6,7 +6,7 @@ and a combination of two rare faults is not drowned by all the others.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from random import Random
 
 __all__ = ["NO_FAULTS", "Faults"]
@@ -20,16 +20,20 @@ class Faults:
     crash_before_append: float = 0.0
     crash_after_append: float = 0.0  # written, not acknowledged
     crash_amid_commands: float = 0.0  # acknowledged, some commands carried out
-    # a coordinator, at every heartbeat
+    # a coordinator, every few seconds
     pause: float = 0.0
     frozen_clock: float = 0.0  # of those that pause: their clock stood still, so they continue acting as if nothing had been
     drain: float = 0.0
+    caller_gives_up: float = 0.0  # a program, for each run that it follows
     renewal_lost: float = 0.0
-    # the store, at every append
+    # the store, at every write
     request_lost: float = 0.0
     request_late: float = 0.0  # applied long after the client has given up and sent it again
     request_twice: float = 0.0
     answer_lost: float = 0.0  # timed out after having written
+    # the store, at every read
+    read_slow: float = 0.0
+    read_fails: float = 0.0
     # the store, once a world
     outage: float = 0.0
     failover: float = 0.0  # it comes back without its tail
@@ -68,6 +72,11 @@ class Faults:
             **{one.name: rng.random() * _CEILINGS[one.name] if rng.random() < _OFTEN.get(one.name, 0.5) else 0.0 for one in fields(cls)}
         )
 
+    def without_infrastructure(self) -> Faults:
+        """Return these faults without those of the coordinators and the store, which are listed first."""
+        names = [one.name for one in fields(self)]
+        return replace(self, **dict.fromkeys(names[: names.index("worker_lost")], 0.0))
+
 
 _CEILINGS = {
     "crash_before_append": 0.08,
@@ -76,11 +85,14 @@ _CEILINGS = {
     "pause": 0.08,
     "frozen_clock": 1.0,
     "drain": 0.05,
+    "caller_gives_up": 0.5,
     "renewal_lost": 0.9,
     "request_lost": 0.2,
     "request_late": 0.3,
     "request_twice": 0.3,
     "answer_lost": 0.3,
+    "read_slow": 0.05,
+    "read_fails": 0.05,
     "outage": 0.5,
     "failover": 1.0,
     "failover_at_claim": 0.1,

@@ -156,7 +156,7 @@ def command_was_given(log: LogModel, record: Record, tally: Tally) -> str | None
     """A command is taken once, and as the person gave it."""
     if not isinstance(record, CommandTaken):
         return None
-    if record.id in log.commands:
+    if record.id in log.commands and (record.applied or (log.run, record.id) not in tally.repeated_commands):
         return f"command {record.id} is taken twice"
     given = tally.commands.get((log.run, record.id))
     if given is None:

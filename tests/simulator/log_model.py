@@ -129,6 +129,13 @@ class LogModel:
     def spec(self, step: int) -> StepSpec:
         return self.plan.block[step % len(self.plan.block)]
 
+    def name(self, step: int) -> str:
+        name = self.spec(step).name
+        return name if self.plan.repeats == 1 else f"{name}[{step // len(self.plan.block)}]"
+
+    def step_named(self, name: str) -> int:
+        return next(step for step in range(len(self.parents)) if self.name(step) == name)
+
     def journal(self, step: int) -> JournalModel:
         return self.journals.setdefault(step, JournalModel())
 

@@ -55,7 +55,7 @@ class Clock:
     """The time of one simulation, in seconds, and the callbacks that wait for it.
 
     Attributes:
-        running: The loop whose callback is running, or None.
+        running: The loop of the latest callback that belonged to a process, or None outside `run`.
         callbacks: The number of callbacks that have run.
     """
 
@@ -99,22 +99,41 @@ class Clock:
     def run(self, max_callbacks: float = float("inf")) -> None:
         """Run callbacks until `stop` is called, or until their total number exceeds `max_callbacks`."""
         self._is_stopped = False
-        timers = self._timers
-        while not self._is_stopped and self.callbacks <= max_callbacks:
+        try:
+            while not self._is_stopped and self.callbacks <= max_callbacks:
+                for handle in self._take_due():
+                    loop = handle.loop
+                    if loop is None:
+                        handle.callback(*handle.args)
+                    elif loop.is_paused or not loop.is_alive:
+                        loop.held.append(handle)
+                    elif handle.due + loop.lag_s > self.now:
+                        self.schedule(handle.due + loop.lag_s, handle)
+                    elif not handle.is_cancelled:
+                        loop.run_handle(handle)
+        finally:
+            self.switch_to(None)
+
+    def _take_due(self) -> list[_Handle]:
+        """Advance the time to the next iteration, and return its callbacks."""
+        timers, due = self._timers, self.ready
+        self.ready = []
+        self.now += _ITERATION_S
+        if not due:
             while timers and timers[0][2].is_cancelled:
                 heappop(timers)
-            if not self.ready and not timers:
+            if not timers:
                 raise RuntimeError("all tasks wait, and no timer is set")
-            now = self.now = self.now + _ITERATION_S if self.ready else max(self.now + _ITERATION_S, timers[0][0])
-            due, self.ready = self.ready, []
-            while timers and timers[0][0] <= now:
-                due.append(heappop(timers)[2])
-            self.callbacks += len(due)
-            for handle in due:
-                if handle.loop is None:
-                    handle.callback(*handle.args)
-                else:
-                    handle.loop.run_handle(handle)
+            self.now = max(self.now, timers[0][0])
+        while timers and timers[0][0] <= self.now:
+            due.append(heappop(timers)[2])
+        self.callbacks += len(due)
+        return due
+
+    def switch_to(self, loop: VirtualLoop | None) -> None:
+        """Make `loop` the running event loop."""
+        self.running = loop
+        asyncio._set_running_loop(loop)
 
 
 @contextmanager
@@ -164,6 +183,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     Attributes:
         skew_s: How far the wall clock of this process is ahead.
         lag_s: How long its monotonic clock has stood still.
+        held: The callbacks that became due while the process was paused or dead.
         on_task_done: Receives every task that has ended.
     """
 
@@ -174,7 +194,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self.is_paused = False
         self.on_task_done: Callable[[asyncio.Task[Any]], None] = lambda _: None
         self._on_error = on_error
-        self._held: list[_Handle] = []
+        self.held: list[_Handle] = []
         self._tasks: set[asyncio.Task[Any]] = set()
         self._is_closed = False
 
@@ -188,8 +208,8 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Continue after a pause during which the monotonic clock has missed `lag_s` seconds."""
         self.is_paused = False
         self.lag_s += lag_s
-        self.clock.ready += self._held
-        self._held = []
+        self.clock.ready += self.held
+        self.held = []
 
     def kill(self) -> None:
         """Run no further callback."""
@@ -199,41 +219,30 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         """Unwind all tasks and close the loop. The garbage collector would run their `finally` blocks in a later simulation."""
         self.is_alive = False
         self._on_error = self.on_task_done = lambda _: None
-        self._held += [handle for handle in self.clock.ready if handle.loop is self]
+        self.held += [handle for handle in self.clock.ready if handle.loop is self]
         self.clock.ready = [handle for handle in self.clock.ready if handle.loop is not self]
         for _ in range(_CLEANUP_ROUNDS):
             if not self._tasks:
                 break
             for task in list(self._tasks):
                 task.cancel()
-            due, self._held = self._held, []
+            due, self.held = self.held, []
             for handle in due:
-                self._run(handle)
+                if not handle.is_cancelled:
+                    self.run_handle(handle)
+        self.clock.switch_to(None)
         for task in list(self._tasks):  # a pool replaces its cancelled tasks
             task.get_coro().close()
         self._is_closed = True
 
     def run_handle(self, handle: _Handle) -> None:
-        """Run a callback that is due on the shared clock, if this process can."""
-        if self.is_paused or not self.is_alive:
-            self._held.append(handle)
-        elif handle.due + self.lag_s > self.clock.now:
-            self.clock.schedule(handle.due + self.lag_s, handle)
-        else:
-            self._run(handle)
-
-    def _run(self, handle: _Handle) -> None:
-        if handle.is_cancelled:
-            return
-        self.clock.running = self
-        asyncio._set_running_loop(self)
+        """Run one callback."""
+        if self.clock.running is not self:
+            self.clock.switch_to(self)
         try:
             handle.context.run(handle.callback, *handle.args)
         except (Exception, asyncio.CancelledError) as error:
             self._on_error(error)
-        finally:
-            self.clock.running = None
-            asyncio._set_running_loop(None)
 
     # --- asyncio's interface -------------------------------------------------------------------------------------------------
 
@@ -242,7 +251,7 @@ class VirtualLoop(asyncio.AbstractEventLoop):
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         handle = _Handle(self, 0.0, callback, args, copy_context() if context is None else context)
-        (self.clock.ready if self.is_alive else self._held).append(handle)
+        (self.clock.ready if self.is_alive else self.held).append(handle)
         return handle
 
     call_soon_threadsafe = call_soon

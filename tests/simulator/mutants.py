@@ -28,7 +28,6 @@ from agentraft_ray.protocol.messages import (
     CallAcknowledged,
     CommandReceived,
     PermitDenied,
-    Ready,
     StepCalled,
     StepRaised,
     VerdictReturned,
@@ -47,10 +46,12 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.protocol.run import Run
 from agentraft_ray.protocol.state import _APPLY, RunState
-from agentraft_ray.runtime import forking
+from agentraft_ray.runtime import append_queue, forking, run_log
+from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.manager import RunManager
+from agentraft_ray.runtime.recovery import Recovered, Recovery
+from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
-from tests.simulator.host import Host
-from tests.simulator.io import OwnedRun
 
 __all__ = ["BUGS", "Bug", "always", "forgets", "planted"]
 
@@ -61,20 +62,64 @@ def always(value: object) -> Make:
     return lambda _: lambda *args, **more: value
 
 
-# --- the host ------------------------------------------------------------------------------------------------------------------
+# --- the manager and the scheduler ---------------------------------------------------------------------------------------------
 
 
-def acts_at_once(_: Any) -> Any:
-    def act_early(self: Host, owned: OwnedRun, ready: Ready) -> None:
-        for command in ready.commands:
-            if self.runs.get(owned.run) is owned:
-                self.io.do(owned, command)
+def returns_later(value: object) -> Make:
+    """Replace a coroutine function with one that does nothing."""
 
-    return act_early
+    async def nothing(*_: object) -> object:
+        return value
+
+    return lambda _: nothing
 
 
-def reuses_the_epoch(_: Any) -> Any:
-    return lambda self, run, meta: max(1, meta.token.epoch)
+def acts_before_the_append(take_appends: Any) -> Any:
+    def take_and_act(self: Scheduler[Any], max_runs: int) -> Any:
+        taken = take_appends(self, max_runs)
+        for run, _ in taken:
+            commands = list(run.ready.commands)
+            run.ready.commands.clear()
+            self._act(run, commands, self.clock())
+        return taken
+
+    return take_and_act
+
+
+def reuses_the_epoch(token: Any) -> Any:
+    return lambda epoch, owner: token(max(1, epoch - 1), owner)
+
+
+def ignores_fencing(appended: Any) -> Any:
+    def accepted(answer: Any) -> Any:
+        is_fenced = isinstance(answer, Answer) and answer.kind is AnswerKind.FENCED
+        return msgspec.structs.replace(answer, kind=AnswerKind.APPENDED) if is_fenced else answer
+
+    return lambda self, taken, answers: appended(self, taken, list(map(accepted, answers)))
+
+
+def drops_commands_during_an_append(command: Any) -> Any:
+    def take_unless_busy(self: Scheduler[Any], run: Any, taken: Any, now: float) -> None:
+        if run.ready is not None:
+            run.seen = {*(run.seen or ()), taken.id}
+        command(self, run, taken, now)
+
+    return take_unless_busy
+
+
+def counts_no_lapses(renew: Any) -> Any:
+    async def renew_only(self: Owner) -> None:
+        await renew(self)
+        self.lapses = 0
+
+    return renew_only
+
+
+def trusts_its_claim(_: Any) -> Any:
+    async def restore(self: Recovery, run_id: str, claimed: Answer, note: Any = None) -> Recovered:
+        return Recovered(await self._logs.fold(run_id, note), await self._logs.store.inbox(run_id), "")
+
+    return restore
 
 
 # --- the store -----------------------------------------------------------------------------------------------------------------
@@ -156,18 +201,20 @@ def remembers_closed_calls(abandon: Any) -> Any:
     def abandon_but_remember(self: RunMachine, attempt: Attempt) -> None:
         if attempt.phase is Phase.JUDGING:
             for number in attempt.calls:
-                _CLOSED[self.token, number] = attempt
+                _CLOSED[self.state.run_id, self.token, number] = attempt
         abandon(self, attempt)
 
     return abandon_but_remember
 
 
-_CLOSED: dict[tuple[OwnerToken, int], Attempt] = {}
+_CLOSED: dict[tuple[str, OwnerToken, int], Attempt] = {}
 
 
 def takes_late_verdicts(feed: Any) -> Any:
+    _CLOSED.clear()
+
     def feed_late(self: RunMachine, event: Any, now: float) -> None:
-        old = _CLOSED.pop((event.call.token, event.call.number), None) if isinstance(event, VerdictReturned) else None
+        old = _CLOSED.pop((self.state.run_id, event.call.token, event.call.number), None) if isinstance(event, VerdictReturned) else None
         present = self.attempts.get(old.step) if old is not None else None
         if old is not None and present is not None and event.result is not None and present.phase is Phase.RUNNING:
             present.phase, present.payload, present.calls = Phase.JUDGING, old.payload, {**present.calls, event.call.number: -1}
@@ -433,9 +480,9 @@ def rewinds_everything(_: Any) -> Any:
 
 
 def keeps_answers(add: Any) -> Any:
-    def add_but_keep(self: Journal, record: Any, position: int) -> None:
+    def add_but_keep(self: Journal, *args: Any) -> None:
         answers = dict(self.answers)
-        add(self, record, position)
+        add(self, *args)
         self.answers = answers
 
     return add_but_keep
@@ -537,13 +584,21 @@ def planted(*patches: tuple[Any, Any, Make]) -> Bug:
 
 
 BUGS: dict[str, Bug] = {
-    "act_before_persist": planted((Host, "act_early", acts_at_once)),
+    "act_before_persist": planted((Scheduler, "take_appends", acts_before_the_append)),
+    "fenced_append_accepted": planted((Scheduler, "appended", ignores_fencing)),
+    "command_lost_during_an_append": planted((Scheduler, "_command", drops_commands_during_an_append)),
+    "queue_not_read": planted((RunManager, "deliver", returns_later(None))),
+    "refused_run_forgotten": planted((RunManager, "on_refused", always(None))),
+    "timer_not_set": planted((RunManager, "on_timer", always(None))),
+    "lost_end_unnoticed": planted((RunManager, "resume_lost", returns_later(None))),
+    "lapse_unnoticed": planted((Owner, "_renew", counts_no_lapses)),
+    "restored_under_another_token": planted((Recovery, "restore", trusts_its_claim)),
     "no_owner_check": planted((LogTable, "refusal", fences_nobody)),
     "owner_by_epoch_only": planted((LogTable, "refusal", compares_epochs), (RunMachine, "feed", hears_equal_epochs)),
-    "equal_epochs": planted((Host, "next_epoch", reuses_the_epoch)),
+    "equal_epochs": planted((run_log, "OwnerToken", reuses_the_epoch)),
     "claim_over_a_lease": planted((LogTable, "lease_alive", always(False))),
-    "late_owner_dispatches": planted((Host, "is_late", lambda _: False)),
-    "rewind_unnoticed": planted((Host, "_notice_a_rewind", always(None))),
+    "late_owner_dispatches": planted((Owner, "is_late", lambda _: False)),
+    "rewind_unnoticed": planted((RunManager, "drop_taken_over", returns_later(0))),
     "no_append_id": planted((LogTable, "is_duplicate", always(False))),
     "retry_written_twice": planted((LogTable, "append", writes_a_retry_again)),
     "reply_of_an_earlier_epoch": planted((RunMachine, "feed", hears_everybody)),
@@ -598,7 +653,7 @@ BUGS: dict[str, Bug] = {
     "effect_repeated_by_the_next_owner": planted((transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), begins_effects_anew)),
     "last_answer_counts": planted((_APPLY, CommandTaken, hears_the_last_answer)),
     "answers_wake_nobody": planted((dispatch, "answered", always(None))),
-    "children_told_after_the_end": planted((Host, "tell_children", always(True))),
+    "children_told_after_the_end": planted((append_queue, "cancel_children", returns_later(None))),
     "children_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("children"))),
 }
 """Name -> a context manager inside which the bug is there."""

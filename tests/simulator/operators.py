@@ -1,40 +1,92 @@
-"""The people of a simulated world: they read logs, approve, deny, cancel, err, and resume what is parked for an operator."""
+"""The users of a simulated world. They submit and resume runs at a coordinator, and send decisions through the real `Client`."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import AppendEntry, Command
-from agentraft_ray.identity import OwnerToken, chain, digest
-from agentraft_ray.protocol.messages import CommandReceived
-from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import RunReopened, encode_record
-from agentraft_ray.protocol.state import fold
+from agentraft_ray.checkpoint.base import Command, RunStore
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client import Client
+from agentraft_ray.errors import StoreError
+from agentraft_ray.identity import digest
+from agentraft_ray.limits import Budget
+from agentraft_ray.protocol.plan import BudgetSpec, plan_of
+from agentraft_ray.protocol.records import needs_operator
+from agentraft_ray.runtime.commands import command_event, push, wake_command
+from agentraft_ray.runtime.managed_run import RunRequest
 from tests.simulator.agents import ANSWERS
-from tests.simulator.host import NEEDS_OPERATOR
+from tests.simulator.flaky_store import Connection
 from tests.simulator.log_model import LogModel
+from tests.simulator.scenario import Scenario
+from tests.simulator.tally import Violation
 
 if TYPE_CHECKING:
+    from tests.simulator.nodes import Node
     from tests.simulator.world import World
 
 __all__ = ["Operators"]
 
 _VISIT_S = 6.0
+_SUBMIT_AGAIN_S = 3.0
 _ASK_AGAIN_S = 40.0
+_DELIVERY_S = 1.0
+_BY = "ann"
 
 
 class Operators:
-    """They come by every few seconds and look at every run."""
+    """They inspect every run every few seconds."""
 
     def __init__(self, world: World) -> None:
         self.world = world
+        self._loop = world.new_loop()
+        self._client = Client(cast("RunStore", Connection(world, self._loop)))
         self._sent = 0
         self._answered: dict[tuple[str, int, int, bytes], float] = {}
+        self._meant: dict[str, tuple[str, int, bytes]] = {}  # command id -> kind, step and subject
+        self._accepted: set[str] = set()
+        self._failed: set[str] = set()
 
     def begin(self) -> None:
         self.world.after(_VISIT_S, self._visit)
+
+    # --- submitting and resuming -----------------------------------------------------------------------------------------------
+
+    def submit(self, scenario: Scenario) -> None:
+        """Submit a run at any coordinator, and again until one of them has confirmed it."""
+        if scenario.run_id in self._accepted:
+            return
+        if (node := self._any_node()) is not None:
+            self.world.note("submit", scenario.run_id, node.name)
+            request = RunRequest(scenario.run_id, node.hosted(plan_of(scenario.plan)), scenario.task, passive=node.role == "server")
+            node.submit(request, partial(self._accept, scenario.run_id))
+        self.world.after(_SUBMIT_AGAIN_S, self.submit, scenario)
+
+    def _accept(self, run: str, is_created: bool) -> None:
+        self.world.seen["submitted again"] += not is_created
+        self._accepted.add(run)
+
+    def notice_failure(self, run: str) -> None:
+        """Resume a run that its coordinator has reported as failed."""
+        self._failed.add(run)
+
+    def _resume(self, log: LogModel) -> None:
+        node = self._any_node()
+        if node is not None and (self.world.healed or self.world.rng.random() < 0.3):
+            self.world.seen["operator resumes"] += 1
+            if self.world.healed:
+                self._failed.discard(log.run)
+            node.submit(RunRequest(log.run, None, restart=True))
+
+    def _any_node(self) -> Node | None:
+        nodes = [node for node in self.world.nodes if node.is_serving and not node.is_paused]
+        return self.world.rng.choice(nodes) if nodes else None
+
+    # --- deciding --------------------------------------------------------------------------------------------------------------
 
     def _visit(self) -> None:
         world = self.world
@@ -55,109 +107,122 @@ class Operators:
             is_asking and world.agents.call_in_parallel and world.faults.cancel and world.rng.random() < 0.2
         )
         if is_cancelled:
-            self._send(log.run, "cancel", -1, 0, b"")
+            self._send(log.run, "cancel", -1, b"", partial(self._client.cancel, log.run))
         if world.chance("late_command"):
             self._err(log)
-        for step, proposal in list(log.proposals.items()):
+        for step, proposal in log.proposals.items():
             if proposal.certificate is not None:
-                self._answer(log, step, proposal.lineage, proposal.output.digest)
-        if is_asking:
-            for step, questions in list(log.questions.items()):
-                for question in sorted(questions):
-                    sent = self._sent
-                    self._answer(log, step, log.lineage[step], question, is_question=True)
-                    world.seen["answered twice"] += self._sent > sent + 1
-                    world.seen["answered while cancelled"] += bool(is_cancelled) and self._sent > sent
+                self._decide(log, step, proposal.output.digest)
+        for step, questions in log.questions.items() if is_asking else ():
+            for question in sorted(questions):
+                answers = self._answer(log, step, question)
+                world.seen["answered twice"] += answers > 1
+                world.seen["answered while cancelled"] += bool(is_cancelled) and answers > 0
         if log.parked and log.children and world.checkers.failovers:  # a failover may have removed the child's wait
-            self._wake(log.run)
+            self._spawn(push(self._client.logs, log.run, wake_command()))
         for wait in log.parked or ():
             if wait.kind == "approval" and wait.detail.endswith(" before it runs") and ": " not in wait.detail:  # not a child's
-                step = self._step(log, wait.detail.removesuffix(" before it runs"))
-                self._answer(log, step, log.lineage[step], b"")
-        if log.parked is None:
-            return
-        if all(wait.kind in NEEDS_OPERATOR for wait in log.parked) or world.chance("parked_run_moved"):
+                self._decide(log, log.step_named(wait.detail.removesuffix(" before it runs")), b"")
+        if log.run in self._failed or (log.parked is not None and (needs_operator(log.parked) or world.chance("parked_run_moved"))):
             self._resume(log)
 
-    def _answer(self, log: LogModel, step: int, lineage: int, output: bytes, *, is_question: bool = False) -> None:
-        """Approve or deny what waits; if nothing comes of it for long, say it again."""
-        world, key = self.world, (log.run, step, lineage, output)
-        if world.now < self._answered.get(key, -1e9) + _ASK_AGAIN_S or (not world.healed and world.rng.random() < 0.5):
-            return
+    def _is_due(self, log: LogModel, step: int, subject: bytes) -> bool:
+        """Return True if a decision is sent now. It is repeated only if nothing has come of it and the run's inbox is empty."""
+        world, key = self.world, (log.run, step, log.lineage[step], subject)
+        if key in self._answered and (world.now < self._answered[key] + _ASK_AGAIN_S or world.store.table.inbox(log.run)):
+            return False
+        if not world.healed and world.rng.random() < 0.5:
+            return False
         self._answered[key] = world.now
-        if is_question:
-            for _ in range(world.rng.choice((1, 1, 2))):  # the second one comes too late
-                self._send(log.run, "answer", step, lineage, output, world.rng.choice((*ANSWERS, "something else")))
-            return
-        self._send(log.run, "deny" if world.chance("denial") else "approve", step, lineage, output)
+        return True
+
+    def _decide(self, log: LogModel, step: int, output: bytes) -> None:
+        if self._is_due(log, step, output):
+            kind = "deny" if self.world.chance("denial") else "approve"
+            subject = output.hex() or (None if kind == "approve" else "")
+            self._send(log.run, kind, step, output, partial(getattr(self._client, kind), log.run, log.name(step), digest=subject))
+
+    def _answer(self, log: LogModel, step: int, question: bytes) -> int:
+        """Answer a question, sometimes twice. Return the number of answers."""
+        rng = self.world.rng
+        times = rng.choice((1, 1, 2)) if self._is_due(log, step, question) else 0
+        for _ in range(times):
+            if rng.random() < 0.25:
+                self._push(log.run, kind="answer", step=step, lineage=log.lineage[step], output=question, note="something else")
+            else:
+                answer = partial(self._client.answer, log.run, rng.choice(ANSWERS), question=question.hex())
+                self._send(log.run, "answer", step, question, answer)
+        return times
 
     def _err(self, log: LogModel) -> None:
-        """A command that comes too late, or is about something else."""
+        """Send a command that the client would reject, because it is out of date or about something else."""
         rng = self.world.rng
-        step = rng.randrange(len(log.parents))
+        step = rng.choice([rng.randrange(len(log.parents)), *log.proposals])
         kind = rng.choice(("approve", "approve", "deny", "shrug"))
         lineage = max(0, log.lineage[step] - rng.choice((0, 0, 1)))
         proposal = log.proposals.get(step)
         if proposal is not None and proposal.certificate is not None and kind == "approve":
-            self._send(log.run, kind, step, lineage, digest(b"another output"))
+            output = digest(b"another output")
         else:
-            known = [output for of, _, output in log.judges if of == step]
-            self._send(log.run, kind, step, lineage, rng.choice([b"", *known]))
-
-    def cancel(self, run: str) -> None:
-        """End a run, in the name of the one that has begun it."""
-        self._push(run, "cancel", -1, 0, b"")
-
-    def _send(self, run: str, kind: str, step: int, lineage: int, output: bytes, note: str = "") -> None:
-        self._push(run, kind, step, lineage, output, note)
-        if "." in run:
-            self._wake(run.partition(".")[0])
-
-    def _wake(self, run: str) -> None:
-        if run in self.world.store.table.runs:
-            self._push(run, "wake", -1, 0, b"")
-
-    def _push(self, run: str, kind: str, step: int, lineage: int, output: bytes, note: str = "") -> None:
-        self._sent += 1
-        command = CommandReceived(f"c{self._sent}", kind, step, lineage, output, "ann", note)
-        self.world.tally.commands[run, command.id] = command
-        self.world.note("command", run, command)
-        self.world.seen[f"command {kind}"] += 1
-        self.world.store.push(run, Command(command.id, msgspec.msgpack.encode(command)))
-
-    def _resume(self, log: LogModel) -> None:
-        """An operator resumes a run that no coordinator would touch."""
-        world = self.world
-        hosts = [host for host in world.hosts if host.is_up and not host.is_paused and not host.is_late]
-        if not hosts or (not world.healed and world.rng.random() < 0.7):
-            return
-        host = world.rng.choice(hosts)
-        meta = world.store.meta(log.run)
-        if meta is not None and log.run not in host.runs and log.run not in host.claiming:
-            world.seen["operator resumes"] += 1
-            host.claim(log.run, meta)
+            output = rng.choice([b"", *(output for of, _, output in log.judges if of == step)])
+        self._push(log.run, kind=kind, step=step, lineage=lineage, output=output)
 
     def _try_again(self, log: LogModel) -> None:
-        """An operator retries a run that has failed."""
-        world, state = self.world, fold(log.run, self.world.store.read(log.run))
-        if state.finished is None:
-            return
+        rng, budget = self.world.rng, log.plan.policies.budget
+        larger = None if budget is None or rng.random() < 0.5 else _doubled(budget)
+        self._spawn(self._client.retry(log.run, budget=larger, by=_BY, fresh=rng.random() < 0.33))
+
+    def _send(self, run: str, kind: str, step: int, subject: bytes, decide: Callable[..., Awaitable[object]]) -> None:
+        command_id = self._new_id()
+        self._meant[command_id] = (kind, step, subject)
+        self._spawn(self._waking_on_error(run, partial(decide, by=_BY, command_id=command_id)))
+
+    def _push(self, run: str, **body: object) -> None:
+        command = Command(self._new_id(), msgspec.msgpack.encode({**body, "by": _BY}))
+        self._spawn(self._waking_on_error(run, partial(push, self._client.logs, run, command)))
+
+    async def _waking_on_error(self, run: str, send: Callable[[], Awaitable[object]]) -> None:
+        """Send a command. If the store fails, it may have reached a child run without waking the parent."""
+        while True:
+            with contextlib.suppress(StoreError):
+                await send()
+                return
+            if "." not in run:
+                return
+            send = partial(push, self._client.logs, run.partition(".")[0], wake_command())
+
+    def _new_id(self) -> str:
         self._sent += 1
-        budget = state.plan.policies.budget
-        larger = None if budget is None or world.rng.random() < 0.5 else _doubled(budget)
-        token = OwnerToken(state.token.epoch + 1, f"retry.{self._sent}")
-        record = RunReopened(token.epoch, token.owner, world.now, state.to_begin_anew(), larger, "ann", is_fresh=self._sent % 3 == 0)
-        stored = encode_record(record)
-        head = chain(state.head, stored)
-        entry = AppendEntry(log.run, token, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)
-        world.store.send(entry, lambda _: None)
+        return f"c{self._sent}"
 
-    def _step(self, log: LogModel, name: str) -> int:
-        base, _, number = name.partition("[")
-        place = next(k for k, step in enumerate(log.plan.block) if step.name == base)
-        return int(number[:-1]) * len(log.plan.block) + place if number else place
+    def _spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        self._loop.create_task(work)
+
+    # --- commands as the store receives them -----------------------------------------------------------------------------------
+
+    def pushed(self, run: str, command: Command, is_new: bool) -> None:
+        """Note a command of anyone, and check that it is what its sender meant and that it arrives."""
+        world, event = self.world, command_event(run, command, NoCipher())
+        kind, step, subject = self._meant.get(command.id, (event.kind, event.step, event.output))
+        if (kind, step) != (event.kind, event.step) or (subject != event.output and (subject or kind != "deny")):
+            raise Violation("the client sends what was decided", f"{run}: {kind} of step {step} became {event}")
+        if is_new and (run, command.id) in world.tally.commands and world.checkers.failovers:
+            world.tally.repeated_commands.add((run, command.id))
+        world.tally.commands[run, command.id] = event
+        if is_new:
+            world.note("command", run, event)
+            world.seen[f"command {event.kind}"] += 1
+        if is_new and world.is_calm and any(run in node.manager.runs for node in world.nodes if node.is_up):
+            world.after(_DELIVERY_S, self._check_delivered, run, command.id)
+
+    def _check_delivered(self, run: str, command_id: str) -> None:
+        """Without faults, the owner takes a command immediately, unless it waits for an effect."""
+        log = self.world.checkers.logs[run]
+        self.world.seen["delivery timed"] += 1
+        if log.finished is None and not log.open_effects and command_id in self.world.store.table.runs[run].inbox:
+            raise Violation("a command takes effect within a second", f"{run}: {command_id} is still in the inbox")
 
 
-def _doubled(budget: BudgetSpec) -> BudgetSpec:
+def _doubled(budget: BudgetSpec) -> Budget:
     limits = {name: getattr(budget, name) for name in ("attempts", "tokens", "seconds")}
-    return msgspec.structs.replace(budget, **{name: limit and 2 * limit for name, limit in limits.items()})
+    return Budget(**{name: limit and 2 * limit for name, limit in limits.items()})

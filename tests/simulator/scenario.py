@@ -3,16 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
 from random import Random
 from typing import Literal
 
 import msgspec
 
-from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec, Policies, StepSpec
+from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.limits import Limits
+from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec
 from agentraft_ray.protocol.records import TaskRecord
+from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["STEP_TOKENS_MAX", "VERDICT_TOKENS", "Scenario", "draw_child", "draw_scenarios", "needs_a_person"]
+__all__ = ["LIMITS", "STEP_TOKENS_MAX", "VERDICT_TOKENS", "Scenario", "compiled", "draw_child", "draw_scenarios", "needs_a_person"]
 
+LIMITS = Limits()
 STEP_TOKENS_MAX = 8
 VERDICT_TOKENS = 2
 _RESERVE = (STEP_TOKENS_MAX + VERDICT_TOKENS, 0.0, 0.0)
@@ -33,14 +41,29 @@ def draw_scenarios(rng: Random) -> list[Scenario]:
     """Two to five runs of one or two pipelines, so that the runs of one pipeline share their breakers."""
     plans = [_draw_plan(rng, f"p{k}") for k in range(rng.choice((1, 1, 2)))]
     return [
-        Scenario(f"run{k}", TaskRecord(f"goal {k}", b"%d" % k, f"run{k}"), rng.choice(plans), rng.random() * 10.0)
+        Scenario(f"run{k}", TaskRecord(f"goal {k}", encode_output({"number": k}), f"run{k}"), rng.choice(plans), rng.random() * 10.0)
         for k in range(rng.randint(2, 5))
     ]
 
 
-def draw_child(rng: Random, run_id: str, now: float) -> Scenario:
-    """A run that a step begins."""
-    return Scenario(run_id, TaskRecord(f"goal of {run_id}", b"", run_id), _draw_plan(rng, run_id), now)
+def draw_child(rng: Random, run_id: str) -> Scenario:
+    """Return a child run. Its id starts with its parent's."""
+    task = TaskRecord(f"goal of {run_id}", encode_output({}), run_id, run_id.partition(".")[0])
+    return Scenario(run_id, task, _draw_plan(rng, run_id), 0.0)
+
+
+def compiled(plan: Plan, rules: Verifier) -> CompiledPipeline:
+    """Return a pipeline for a plan. Its step functions are never called, because the executor is simulated."""
+    pipeline = _pipeline(tuple(step.name for step in plan.spec.block), plan.spec.repeats)
+    return CompiledPipeline(pipeline, plan, rules, LIMITS, BreakerPolicy())
+
+
+@lru_cache(maxsize=256)
+def _pipeline(names: tuple[str, ...], repeats: int) -> Pipeline:
+    def never_called(ctx: StepContext) -> str:
+        raise AssertionError
+
+    return Pipeline.repeat([Step(name, never_called) for name in names], repeats)
 
 
 def _draw_plan(rng: Random, name: str) -> PlanSpec:

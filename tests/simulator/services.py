@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 from agentraft_ray.breaker import BreakerState, Denied, Permit
+from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.identity import OwnerToken, digest
 from agentraft_ray.outages import Outage
@@ -16,9 +16,7 @@ from agentraft_ray.protocol.messages import (
     Call,
     PermitDenied,
     PermitGranted,
-    ReleasePermit,
     RunStep,
-    ShutScope,
     StepAsked,
     StepRaised,
     StepReturned,
@@ -37,13 +35,11 @@ from agentraft_ray.taxonomy import (
 )
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
-from tests.simulator.operators import Operators
 from tests.simulator.scenario import STEP_TOKENS_MAX, VERDICT_TOKENS, needs_a_person
 from tests.simulator.tally import Execution, Judgement
 
 if TYPE_CHECKING:
-    from tests.simulator.host import Host
-    from tests.simulator.io import OwnedRun
+    from tests.simulator.nodes import Node
     from tests.simulator.world import World
 
 __all__ = ["Services"]
@@ -56,7 +52,6 @@ class Services:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.operators = Operators(world)
         self._running: dict[tuple[str, Call], list[Execution]] = {}
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
@@ -65,32 +60,29 @@ class Services:
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
         self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}  # question -> when to ask again by the owner's clock, who said so
 
-    def begin(self) -> None:
-        self.operators.begin()
-
     # --- workers -----------------------------------------------------------------------------------------------------------
 
-    def run_step(self, host: Host, owned: OwnedRun, command: RunStep, inputs: Sequence[bytes]) -> None:
+    def run_step(self, node: Node, run: str, command: RunStep, inputs: Sequence[bytes]) -> None:
         """A worker begins at once; what it returns comes later, twice, much later, or never."""
-        world, run, call = self.world, owned.run, command.call
+        world, call = self.world, command.call
         digest_ = digest_of(world.checkers.logs[run].task, *map(digest, inputs))
         self._running[run, call] = []
         world.seen["RunStep"] += 1
         world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample)
-        new = self.execute(host, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, host.now)
+        new = self.execute(node, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, node.now)
         if world.chance("worker_lost"):
             if world.rng.random() < 0.5:  # it did its work all the same
                 self.work(new)
-            self.lose(host, run, call)
+            self.lose(node, run, call)
         elif not (command.timeout_s is not None and world.chance("never_returns")):
             if world.agents.are_there:
-                Agent(world, host, run, command, new).go_on()
+                Agent(world, node, run, command, new).go_on()
             else:
-                world.after(world.rng.uniform(0.05, 3.0), self._finish, host, run, command, new)
+                world.after(world.rng.uniform(0.05, 3.0), self._finish, node, run, command, new)
 
     def execute(
         self,
-        host: Host,
+        node: Node,
         command: RunStep,
         run: str,
         what: tuple[int, int, int, int],
@@ -100,7 +92,7 @@ class Services:
         """A worker begins with `what`: step, lineage, attempt and sample."""
         world, call = self.world, command.call
         new = Execution(run, *what, call.token, inputs, asked_at)
-        world.checkers.executing(new, host.was_frozen)
+        world.checkers.executing(new, node.was_frozen)
         world.tally.executed(run).append(new)
         new.tokens = STEP_TOKENS_MAX - world.rng.choice((0, 0, 0, 1, STEP_TOKENS_MAX))
         self._running[run, call].append(new)
@@ -111,9 +103,9 @@ class Services:
         """Whether the worker that runs this call was not asked to stop."""
         return (run, call) in self._running
 
-    def lose(self, host: Host, run: str, call: Call) -> None:
+    def lose(self, node: Node, run: str, call: Call) -> None:
         """The worker is gone, which is seen a while later."""
-        self.world.after(_LOSS_SEEN_AFTER_S * self.world.rng.random(), self._reply, host, run, WorkerLost(call))
+        self.world.after(_LOSS_SEEN_AFTER_S * self.world.rng.random(), self._reply, node, run, WorkerLost(call))
 
     def raised(self, call: Call, cost: Cost) -> StepRaised:
         """What a step that fails is answered with."""
@@ -142,15 +134,15 @@ class Services:
         cost = Cost(sum(new.tokens for new in began), 0.0, 0.0)
         return StepRaised(call, FailureCause.RAISED, "it is away", cost, outage=outage)
 
-    def _finish(self, host: Host, run: str, command: RunStep, new: Execution) -> None:
+    def _finish(self, node: Node, run: str, command: RunStep, new: Execution) -> None:
         cost = Cost(new.tokens, 0.0, 0.0)
         outage = self.away(run, command.step)
         if outage is not None:
-            self.post(host, run, self.found_away(command.call, [new], outage))
+            self.post(node, run, self.found_away(command.call, [new], outage), command.step)
         elif self.world.chance("step_raises"):
-            self.post(host, run, self.raised(command.call, cost))
+            self.post(node, run, self.raised(command.call, cost), command.step)
         else:
-            self.post(host, run, StepReturned(command.call, self.work(new), cost))
+            self.post(node, run, StepReturned(command.call, self.work(new), cost), command.step)
 
     def work(self, new: Execution) -> bytes:
         """The bytes of an output; its first one tells the verifiers whether it is good."""
@@ -162,26 +154,26 @@ class Services:
             if known and world.chance("same_bad_again"):
                 data = world.rng.choice(known)
             else:
-                data = f"bad {new.run} {new.step} {new.inputs.hex()[:6]} {world.rng.getrandbits(24)}".encode()
+                data = encode_output(f"bad {new.run} {new.step} {new.inputs.hex()[:6]} {world.rng.getrandbits(24)}")
                 known.append(data)
         else:
             variant = world.rng.randint(0, 2 if new.sample == 0 else 1)
-            data = f"good {new.run} {new.step} {new.inputs.hex()[:6]} {variant}".encode()
+            data = encode_output(f"good {new.run} {new.step} {new.inputs.hex()[:6]} {variant}")
         new.output = digest(data)
         return data
 
-    def _reply(self, host: Host, run: str, event: WorkerLost) -> None:
+    def _reply(self, node: Node, run: str, event: WorkerLost) -> None:
         self._closed(run, event.call)
-        host.now_or_later(None, partial(host.receive, run, event))
+        node.deliver(run, event)
 
-    def post(self, host: Host, run: str, event: AnyEvent) -> None:
+    def post(self, node: Node, run: str, event: AnyEvent, step: int = -1) -> None:
         world = self.world
         times = 2 if world.chance("reply_twice") else 1
         for _ in range(times):
             late = world.chance("reply_late")
-            world.after(world.rng.uniform(5.0, 60.0) if late else world.delay(), self._deliver, host, run, event)
+            world.after(world.rng.uniform(5.0, 60.0) if late else world.delay(), self._deliver, node, run, event, step)
 
-    def _deliver(self, host: Host, run: str, event: AnyEvent) -> None:
+    def _deliver(self, node: Node, run: str, event: AnyEvent, step: int) -> None:
         if isinstance(event, StepReturned | StepRaised | StepAsked):
             self._closed(run, event.call)
         if isinstance(event, VerdictReturned):
@@ -189,8 +181,8 @@ class Services:
             for question in questions:
                 failure = event.result.failure if event.result is not None else None
                 if failure is not None and failure.retry_after_s is not None:
-                    self._rests[question] = host.now + failure.retry_after_s, event.call
-        host.now_or_later(None, partial(host.receive, run, event))
+                    self._rests[question] = node.now + failure.retry_after_s, event.call
+        node.deliver(run, event, step)
 
     def _closed(self, run: str, call: Call) -> None:
         for found in self._running.pop((run, call), ()):
@@ -216,22 +208,28 @@ class Services:
 
     # --- verifiers ---------------------------------------------------------------------------------------------------------
 
-    def verify(self, host: Host, owned: OwnedRun, command: Verify, data: bytes, inputs: Sequence[bytes], previous: str) -> None:
+    def verify(self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes], previous: str) -> None:
         """A verifier judges what it was given, and signs each verdict with an id that a certificate must carry."""
-        world, run = self.world, owned.run
+        world = self.world
         self._asked[run, command.call] = []
-        judgement = self._judgement(host, command, run, command.step, command.attempt, inputs, data, previous)
+        judgement = self._judgement(node, command, run, command.step, command.attempt, inputs, data, previous)
         world.note("verify", run, command.call, command.step, command.attempt, command.position, previous)
         if not world.chance("verdict_lost"):
-            world.after(world.rng.uniform(0.05, 2.0), self._judge, host, owned.run, command, judgement, data)
+            world.after(world.rng.uniform(0.05, 2.0), self._judge, node, run, command, judgement, data)
+
+    def verify_now(self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult | None:
+        """Return a first verdict that takes no time and cannot be lost."""
+        self._asked[run, command.call] = []
+        self.world.seen["instant verdict"] += 1
+        return self._signed(self._judgement(node, command, run, command.step, command.attempt, inputs, data, ""), data, run)
 
     def _judgement(
-        self, host: Host, command: Verify, run: str, step: int, attempt: int, inputs: Sequence[bytes], data: bytes, previous: str
+        self, node: Node, command: Verify, run: str, step: int, attempt: int, inputs: Sequence[bytes], data: bytes, previous: str
     ) -> Judgement:
         log = self.world.checkers.logs[run]
         question = (run, command.call.token, step, attempt, command.position)
         self._asked[run, command.call].append(question)
-        self.world.checkers.asking_a_verifier(self._rests.get(question, (0.0, None))[0], host.now, run, command)
+        self.world.checkers.asking_a_verifier(self._rests.get(question, (0.0, None))[0], node.now, run, command)
         self._verdicts += 1
         self.world.seen["Verify"] += 1
         owned = log.owner == command.call.token
@@ -248,8 +246,8 @@ class Services:
             VERDICT_TOKENS,
         )
 
-    def _judge(self, host: Host, run: str, command: Verify, judgement: Judgement, data: bytes) -> None:
-        self.post(host, run, VerdictReturned(command.call, self._signed(judgement, data, run)))
+    def _judge(self, node: Node, run: str, command: Verify, judgement: Judgement, data: bytes) -> None:
+        self.post(node, run, VerdictReturned(command.call, self._signed(judgement, data, run)), command.step)
 
     def _signed(self, judgement: Judgement, data: bytes, run: str) -> VerificationResult | None:
         """A verdict, written down."""
@@ -273,7 +271,7 @@ class Services:
             return VerificationResult.fault("it broke", verifier=verifier, cost=cost, prompt=judgement.id, failure=failure)
         if world.chance("verdict_abstains"):
             return VerificationResult.abstain("cannot tell", verifier=verifier, cost=cost, prompt=judgement.id)
-        good = data.startswith(b"good") != world.chance("verdict_wrong")
+        good = (b"good " in data) != world.chance("verdict_wrong")
         if judgement.position >= 0 and world.chance("suspect_falls"):
             good = False
         confidence = round(rng.random(), 3)
@@ -294,18 +292,16 @@ class Services:
             step = rng.choice(log.parents[accuser])
             while log.parents[step] and rng.random() < 0.4:
                 step = rng.choice(log.parents[step])
-        if step == len(log.parents):
-            return "nobody"
-        name = log.spec(step).name
-        return name if log.plan.repeats == 1 else f"{name}[{step // len(log.plan.block)}]"
+        return "nobody" if step == len(log.parents) else log.name(step)
 
     # --- the breaker -------------------------------------------------------------------------------------------------------
 
-    def ask_breaker(self, host: Host, owned: OwnedRun, command: AcquirePermit) -> None:
+    def ask_breaker(self, node: Node, run: str, command: AcquirePermit) -> None:
         if not self.world.chance("permit_lost"):
-            self.world.after(self.world.delay(), self._acquire, host, owned.run, command)
+            self.world.after(self.world.delay(), self._acquire, node, run, command)
 
-    def _acquire(self, host: Host, run: str, command: AcquirePermit) -> None:
+    def acquire(self, run: str, command: AcquirePermit) -> PermitGranted | PermitDenied:
+        """Return the breaker's answer."""
         world, call = self.world, command.call
         answer = world.breakers.acquire(command.scope, command.attempt_id, f"{call.token.epoch}.{call.token.owner}", run, world.now)
         if isinstance(answer, Denied):
@@ -317,28 +313,31 @@ class Services:
             world.checkers.granted(answer, world.now)
             event = PermitGranted(call, answer, answer.probe)
         world.note("permit", command.attempt_id, type(answer).__name__)
+        return event
+
+    def _acquire(self, node: Node, run: str, command: AcquirePermit) -> None:
+        world, event = self.world, self.acquire(run, command)
         if world.chance("permit_lost"):
             return
         for _ in range(2 if world.chance("permit_twice") else 1):
             late = world.chance("reply_late")
             delay = world.rng.uniform(1.0, 30.0) if late else world.delay()
-            world.after(delay, host.now_or_later, None, partial(host.io.answered, run, event))
+            world.after(delay, node.deliver, run, event)
 
-    def shut(self, command: ShutScope) -> None:
+    def shut(self, scope: str, for_s: float) -> None:
         """Permits of the scope are void from now on."""
         permits = self.world.tally.permits
-        for number in [number for number, permit in permits.items() if permit.scope == command.scope]:
+        for number in [number for number, permit in permits.items() if permit.scope == scope]:
             del permits[number]
-        self.world.breakers.shut(command.scope, command.for_s, self.world.now)
+        self.world.breakers.shut(scope, for_s, self.world.now)
 
-    def release_permit(self, owned: OwnedRun, command: ReleasePermit) -> None:
-        assert isinstance(command.permit, Permit)
-        self.world.checkers.settled(command.permit, command.outcome, owned.run)
-        moved = self.world.breakers.settle(command.permit, command.outcome, self.world.now)  # type: ignore[arg-type]
+    def release_permit(self, permit: Permit, outcome: str) -> None:
+        self.world.checkers.settled(permit, outcome)
+        moved = self.world.breakers.settle(permit, outcome, self.world.now)  # type: ignore[arg-type]
         if moved is not None:
             self.world.seen[f"breaker {moved.value}"] += 1
 
-    def return_permit(self, run: str, event: PermitGranted) -> None:
+    def return_permit(self, event: PermitGranted) -> None:
         """A permit for an epoch that is over; nobody will use it."""
         assert isinstance(event.permit, Permit)
         self.world.tally.permits.pop(event.permit.number, None)

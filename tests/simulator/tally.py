@@ -91,6 +91,7 @@ class Tally:
     executions: dict[str, list[Execution]] = field(default_factory=dict)  # by run
     judgements: dict[str, Judgement] = field(default_factory=dict)  # by the id that the verdict carries as its prompt
     commands: dict[tuple[str, str], CommandReceived] = field(default_factory=dict)  # (run, command id) -> what a person sent
+    repeated_commands: set[tuple[str, str]] = field(default_factory=set)  # accepted again by a store that had lost them
     permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
     effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)  # by run and effect id
     probes: set[str] = field(default_factory=set)  # ids of attempts that tried whether a breaker may close

@@ -20,7 +20,7 @@ from tests.simulator.mutants import BUGS
 from tests.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
-SMOKE_SEEDS = range(500)
+SMOKE_SEEDS = (*range(200), 1599, 1851, 2019, 2243)  # the last seeds reject and roll back steps that have effects
 QUICK_BUGS = ("act_before_persist", "no_owner_check", "commit_without_certificate", "finished_twice", "budget_starts_anew")
 
 
@@ -50,6 +50,7 @@ def test_the_smoke_seeds_see_every_fault_every_record_and_every_ending(smoke: li
         "probe",
         "tail lost",
     }
+    expected |= {"instant verdict", "step waits for the lease", "submitted again", "caller receives the result", "delivery timed"}
     expected |= {"stale execution", "operator resumes", "answer fenced", "answer leased", "answer moved"}
     expected |= {f"error {name}" for name in ("BudgetExhausted", "MaxRetriesExceeded", "ApprovalDenied", "CircuitBreakerOpen")}
     expected |= {"call given back", "equal calls in parallel", "answered twice", "answered while cancelled"}

@@ -1,37 +1,43 @@
-"""A simulated world: one thread, one clock, one random generator; coordinators, a store, a breaker, workers, verifiers, people.
+"""One seed of the cluster simulation: real coordinators and a real client, with a simulated network, breaker, workers, verifiers and users.
 
-A safety phase with faults is followed by a liveness phase without, after which every run must have finished. Same seed, same bytes:
-everything that happens goes into a digest.
+A phase with faults is followed by a phase without, in which every run must finish. Everything that happens goes into a digest.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections import Counter
 from collections.abc import Callable
-from heapq import heappop, heappush
-from itertools import count
 from random import Random
-from typing import Any
+from typing import Any, TypeVar
 
 from agentraft_ray.breaker import BreakerPolicy, ScopedBreakers
-from agentraft_ray.protocol.plan import plan_of
-from agentraft_ray.protocol.records import RunAdmitted, encode_record
-from agentraft_ray.protocol.state import RunState
+from agentraft_ray.errors import AgentRaftError
 from tests.simulator.agents import Agents
 from tests.simulator.checkers import Checkers
 from tests.simulator.faults import NO_FAULTS, Faults
 from tests.simulator.flaky_store import FlakyStore
-from tests.simulator.host import Host
-from tests.simulator.scenario import Scenario, draw_child, draw_scenarios
+from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
+from tests.simulator.nodes import Node
+from tests.simulator.operators import Operators
+from tests.simulator.scenario import draw_child, draw_scenarios
 from tests.simulator.services import Services
 from tests.simulator.tally import Tally, Violation
 
 __all__ = ["LIVENESS_S", "SAFETY_S", "World"]
 
+T = TypeVar("T")
+
 SAFETY_S = 90.0
 LIVENESS_S = 3_000.0
-_EVENTS_MAX = 200_000
+_MAX_CALLBACKS = 500_000
+_END_CHECK_S = 2.0
+
+
+def _is_calm(seed: int) -> bool:
+    """Return True if the store and the coordinators have no faults, so that latency can be checked."""
+    return seed % 16 == 2
 
 
 class World:
@@ -40,9 +46,18 @@ class World:
     def __init__(self, seed: int, tell: Callable[[str], None] | None = None) -> None:
         self.seed = seed
         self.rng = Random(seed)
-        self.now = 1_000.0
+        self.clock = Clock()
+        self.after = self.clock.after
         self.seen: Counter[str] = Counter()
-        self.faults = Faults.drawn(self.rng)
+        self.is_calm = _is_calm(seed)
+        self.has_local_breakers = seed % 3 == 1  # the breaker answers immediately
+        self.has_rules = seed % 8 == 5  # the scheduler verifies first attempts itself
+        self.healed = False
+        self.faults = self.draw_faults(seed, self.rng)
+        self._loops: list[VirtualLoop] = []
+        self._error: BaseException | None = None
+        self._tell = tell
+        self._digest = hashlib.sha256()
         self.tally = Tally()
         self.checkers = Checkers(self.tally, self.seen)
         self.store = FlakyStore(self)
@@ -50,20 +65,22 @@ class World:
             BreakerPolicy(failure_threshold=2, cooldown_s=8.0, runs_min=self.rng.choice((1, 2)), probe_ttl_s=10.0)
         )
         self.services = Services(self)
+        self.operators = Operators(self)
         self.agents = Agents(self)
         self.scenarios = draw_scenarios(self.rng)
-        self.hosts = [Host(self, f"h{k}") for k in range(self.rng.randint(1, 3))]
-        self.healed = False
-        self._tell = tell
-        self._digest = hashlib.sha256()
-        self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
-        self._order = count()
+        self.nodes = [Node(self, f"n{k}") for k in range(self.rng.randint(1, 3))]
+
+    @staticmethod
+    def draw_faults(seed: int, rng: Random | None = None) -> Faults:
+        """Return the faults of a seed."""
+        faults = Faults.drawn(rng or Random(seed))
+        return faults.without_infrastructure() if _is_calm(seed) else faults
 
     # --- time and chance ---------------------------------------------------------------------------------------------------
 
-    def after(self, delay_s: float, call: Callable[..., None], *args: Any) -> None:
-        """`call(*args)` in `delay_s` seconds."""
-        heappush(self._queue, (self.now + delay_s, next(self._order), call, args))
+    @property
+    def now(self) -> float:
+        return self.clock.now
 
     def chance(self, fault: str) -> bool:
         """Whether this fault happens now."""
@@ -78,7 +95,7 @@ class World:
 
     def note(self, *what: object) -> None:
         """Something happened; part of the digest."""
-        line = f"{self.now:.6f} {what!r}"
+        line = f"{self.clock.elapsed_s:.6f} {what!r}"
         self._digest.update(line.encode())
         if self._tell is not None:
             self._tell(line)
@@ -88,59 +105,93 @@ class World:
         """Of everything that happened so far."""
         return self._digest.hexdigest()
 
+    # --- errors inside processes -------------------------------------------------------------------------------------------
+
+    def new_loop(self) -> VirtualLoop:
+        """Return the event loop for a new process. An unexpected error in it ends the simulation."""
+        loop = VirtualLoop(self.clock, self.fail)
+        loop.on_task_done = self._check_task
+        self._loops.append(loop)
+        return loop
+
+    def fail(self, error: BaseException) -> None:
+        """End the simulation with an error, unless it already has one."""
+        self._error = self._error or error
+        self.clock.stop()
+
+    def guarded(self, call: Callable[..., T], *args: Any) -> T | None:
+        """Call a part of the simulator from product code, which would catch its errors."""
+        try:
+            return call(*args)
+        except Exception as error:
+            self.fail(error)
+            return None
+
+    def _check_task(self, task: asyncio.Task[Any]) -> None:
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, AgentRaftError):
+            self.fail(error)
+
     # --- the course of a world ---------------------------------------------------------------------------------------------
 
     def run(self) -> None:
-        """Both phases and the final checks. Raises Violation."""
+        """Run both phases and the final checks. Raises Violation."""
         for scenario in self.scenarios:
-            self.after(scenario.submitted_at_s, self._submit, scenario)
-        for host in self.hosts:
-            self.after(self.rng.random(), host.boot)
-        self.services.begin()
+            self.after(scenario.submitted_at_s, self.operators.submit, scenario)
+        for node in self.nodes:
+            self.after(self.rng.random(), node.boot)
+        self.operators.begin()
         self.store.begin(SAFETY_S)
-        self._until(self.now + SAFETY_S, lambda: False)
-        self._heal()
-        self._until(self.now + LIVENESS_S, self._is_over)
+        self.after(SAFETY_S, self._heal)
+        self.after(_END_CHECK_S, self._stop_if_over)
+        with virtual_environment(self.clock, self.seed):
+            try:
+                self.clock.run(_MAX_CALLBACKS)
+            except Exception as error:
+                self.fail(error)
+            error_found = self._error
+            self._end_processes()
+        if error_found is not None:
+            raise error_found
+        if self.clock.callbacks > _MAX_CALLBACKS:
+            raise Violation("law 6: no run spins", f"{_MAX_CALLBACKS:,} callbacks and no end")
         self._check_the_end()
 
     def begin(self, run: str) -> None:
-        """A step begins another run, unless that is there."""
-        if run not in self.store.table.runs:
-            scenario = draw_child(Random(f"{self.seed} {run}"), run, self.now)
-            self.scenarios.append(scenario)
-            self._submit(scenario)
-
-    def _submit(self, scenario: Scenario) -> None:
-        plan = plan_of(scenario.plan)
-        record = RunAdmitted(scenario.run_id, scenario.task, scenario.plan, plan.fingerprint, self.now)
-        stored = encode_record(record)
-        state = RunState(scenario.run_id)
-        state.apply(record, stored)
-        self.store.admit(scenario.run_id, plan.fingerprint, stored, state.head)
-        self.note("submit", scenario.run_id)
-
-    def _until(self, end: float, is_over: Callable[[], bool]) -> None:
-        events = 0
-        while self._queue and self._queue[0][0] <= end:
-            self.now, _, call, args = heappop(self._queue)
-            call(*args)
-            events += 1
-            if events > _EVENTS_MAX:
-                raise Violation("law 6: no run spins", f"{events} events and no end")
-            if events % 8 == 0 and is_over():
-                return
-        self.now = max(self.now, end) if not is_over() else self.now
+        """Submit a child run, unless that has been done."""
+        if all(scenario.run_id != run for scenario in self.scenarios):
+            self.scenarios.append(draw_child(Random(f"{self.seed} {run}"), run))
+            self.operators.submit(self.scenarios[-1])
 
     def _heal(self) -> None:
         self.note("faults end")
         self.faults = NO_FAULTS
         self.healed = True
         self.store.heal()
-        for host in self.hosts:
-            host.heal()
+        for node in self.nodes:
+            node.heal()
 
-    def _is_over(self) -> bool:
-        return all(self.store.is_finished(scenario.run_id) for scenario in self.scenarios)
+    def _stop_if_over(self) -> None:
+        if self.clock.elapsed_s > SAFETY_S + LIVENESS_S or all(self._is_over(scenario.run_id) for scenario in self.scenarios):
+            self.clock.stop()
+        else:
+            self.after(_END_CHECK_S, self._stop_if_over)
+
+    def _is_over(self, run: str) -> bool:
+        """Return True if a run has finished, and neither a failover nor a retry can change that."""
+        row = self.store.table.runs.get(run)
+        if row is None or row.status != "finished" or self.store.has_replica:
+            return False
+        return row.outcome == "succeeded" or not self.faults.tried_again
+
+    def _end_processes(self) -> None:
+        self.faults = NO_FAULTS
+        for node in self.nodes:
+            node.is_up = False
+        for loop in self._loops:
+            loop.kill()
+        for loop in self._loops:
+            loop.discard()
 
     def _check_the_end(self) -> None:
         for scenario in self.scenarios:

@@ -1,0 +1,131 @@
+"""`RunManager` when the store loses records or the lease lapses. The cluster simulation found these cases."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+
+from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, Step, StepContext, Task
+from agentraft_ray.api import pipeline_factory
+from agentraft_ray.checkpoint.memory import RunRow
+from agentraft_ray.client import Client
+from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray.runtime.executor import LocalExecutor
+from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.managed_run import RunRequest
+from agentraft_ray.runtime.manager import RunManager
+from agentraft_ray.runtime.run_log import task_record
+
+LIMITS = Limits()
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():
+            await asyncio.sleep(0.001)
+
+
+class Service:
+    """A persistent manager of one run, whose step waits for `may_return` and then for an approval."""
+
+    def __init__(self) -> None:
+        self.store = InMemoryCheckpointStore()
+        self.client = Client(self.store)
+        self.may_return = asyncio.Event()
+        self.executions = 0
+        compiled = compile_pipeline(Pipeline([Step("work", self._work, needs_approval=True)]), RulesVerifier(), RunSettings())
+        self.hosted = pipeline_factory(compiled, self.client, None)()
+        self.manager = RunManager(self.client.logs, Owner(self.store, 600.0), LocalExecutor, self._find, persistent=True, poll_s=0.002)
+
+    @property
+    def row(self) -> RunRow:
+        return self.store.table.runs["r"]
+
+    async def start(self) -> None:
+        await self.manager.submit([RunRequest("r", self.hosted, task_record(Task("work"), LIMITS))])
+        await until(lambda: self.executions)
+
+    async def wait_for_approval(self) -> None:
+        self.may_return.set()
+        await until(lambda: self.row.status == "parked" and self.manager.runs["r"].is_reported)
+
+    async def claim_elsewhere(self) -> None:
+        self.store.table.release_lease(self.manager.owner.id)
+        self.store.table.renew_lease("other", 600.0)
+        await self.client.logs.claim("r", "other", self.row.meta(), 0)
+        self.store.table.renew_lease(self.manager.owner.id, 600.0)
+
+    def fail_over(self, replica: RunRow) -> None:
+        table = self.store.table
+        table.runs["r"] = replica
+        table.finished_at.clear()
+        table.tombstones.clear()
+
+    async def _work(self, ctx: StepContext) -> str:
+        self.executions += 1
+        await self.may_return.wait()
+        return "The work is done."
+
+    async def _find(self, admitted: object) -> Any:
+        return self.hosted
+
+
+@pytest.fixture
+async def service() -> AsyncIterator[Service]:
+    service = Service()
+    async with service.manager.owner:
+        await service.start()
+        yield service
+        await service.manager.close()
+
+
+async def test_waiting_run_notices_that_its_wait_was_lost(service: Service) -> None:
+    replica = copy.deepcopy(service.row)
+    await service.wait_for_approval()
+    service.fail_over(replica)
+    await until(lambda: service.row.status == "parked")
+    assert [wait.kind for wait in (await service.client.logs.fold("r")).parked or ()] == ["rewound"]
+
+
+async def test_run_whose_approval_and_end_were_lost_can_be_approved_again(service: Service) -> None:
+    await service.wait_for_approval()
+    replica = copy.deepcopy(service.row)
+    await service.client.approve("r", "work")
+    await until(lambda: not service.manager.held)
+    service.fail_over(replica)
+    await service.client.approve("r", "work")
+    await service.manager.resume_lost()
+    assert service.manager.holds("r")
+    await until(lambda: service.row.outcome == "succeeded")
+
+
+async def test_run_is_resumed_when_the_claim_of_its_next_owner_is_lost(service: Service) -> None:
+    replica = copy.deepcopy(service.row)
+    await service.claim_elsewhere()
+    service.may_return.set()
+    await until(lambda: not service.manager.held)
+    await service.manager.resume_lost()
+    assert not service.manager.held
+    service.fail_over(replica)
+    await service.manager.resume_lost()
+    assert service.manager.holds("r")
+    await until(lambda: service.row.status == "parked")
+
+
+async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    restore = service.manager.recovery.restore
+
+    async def restore_during_a_lapse(*args: Any) -> Any:
+        restored = await restore(*args)
+        await service.claim_elsewhere()
+        service.manager.owner.lapses += 1
+        return restored
+
+    monkeypatch.setattr(service.manager.recovery, "restore", restore_during_a_lapse)
+    service.manager.restart("r")
+    await until(lambda: not service.manager.held or service.executions > 1)
+    assert service.executions == 1

@@ -1,0 +1,308 @@
+"""The machines of a simulated world. Each runs a process that hosts the real `RunManager`, and that may crash, pause or shut down."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+from agentraft_ray.checkpoint.base import AppendEntry, RunStore
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.errors import AgentRaftError, LogCorrupted, OwnershipLost, StoreError, StoreUnavailable
+from agentraft_ray.protocol.messages import Announce, AnyEvent, PermitDenied, PermitGranted
+from agentraft_ray.protocol.plan import Plan
+from agentraft_ray.protocol.records import needs_operator
+from agentraft_ray.protocol.state import RunState
+from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray.runtime.lease import Owner
+from agentraft_ray.runtime.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray.runtime.manager import RunManager
+from agentraft_ray.runtime.run_log import RunLogs
+from tests.simulator.executor import SimulatedBreakers, SimulatedExecutor, SimulatedRules
+from tests.simulator.flaky_store import Connection
+from tests.simulator.scenario import LIMITS, compiled
+from tests.simulator.tally import Violation
+
+if TYPE_CHECKING:
+    from tests.simulator.world import World
+
+__all__ = ["Node"]
+
+_ROLES = ("actor", "server", "program", "actor", "")  # by seed; the last kind of world has a mixture
+_POLL_S = 0.5
+_DRAIN_S = 37.5  # a drain then gives effects the usual 30 seconds
+_FAULT_INTERVAL_S = 2.5
+_ADOPTION_INTERVAL_S = 5.0
+
+
+class _CheckedManager(RunManager[HostedPipeline]):
+    """Reports the errors that the scheduler catches. Only the store can cause one."""
+
+    world: World
+
+    def on_broken(self, run: ManagedRun[HostedPipeline], error: Exception) -> None:
+        if isinstance(error, LogCorrupted) and self.world.checkers.failovers:
+            self.world.operators.notice_failure(run.run_id)
+        elif not isinstance(error, StoreUnavailable | OwnershipLost):
+            violation = Violation("a machine decides what its fold accepts", f"{run.run_id}: {type(error).__name__}: {error}")
+            violation.__cause__ = error
+            self.world.fail(violation)
+        super().on_broken(run, error)
+
+
+class _Caller:
+    """The `Follower` of a run in a program. It checks that it is only told what is in the log."""
+
+    is_cancelled = False
+
+    def __init__(self, world: World, *, until_waiting: bool) -> None:
+        self.has_ended = asyncio.Event()
+        self._world = world
+        self._until_waiting = until_waiting
+
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        self._check_is_durable(run_id, index)
+
+    def event(self, run_id: str, announce: Announce) -> None:
+        self._check_is_durable(run_id, announce.position + 1)
+
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        if self._until_waiting or run.is_gone:
+            self.has_ended.set()
+        return not self.has_ended.is_set()
+
+    def finished(self, report: RunReport) -> None:
+        self._check_is_durable(report.state.run_id, report.state.index)
+        self._world.seen["caller receives the result"] += 1
+        self.has_ended.set()
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        if not isinstance(error, AgentRaftError):
+            self._world.fail(error)
+        self.has_ended.set()
+
+    def _check_is_durable(self, run_id: str, records: int) -> None:
+        log = self._world.checkers.logs[run_id]
+        if records > log.count and not log.rewinds:
+            self._world.fail(Violation("a caller is told only what is durable", f"{run_id}: record {records - 1} of {log.count}"))
+
+
+class Node:
+    """One machine. Its `loop`, `manager` and everything else in its process are new after each boot.
+
+    Attributes:
+        is_up: Whether a process exists. It may be paused.
+        is_serving: Whether that process accepts submissions.
+        role: The host that it imitates. An "actor" adopts orphans. A "server" also watches the waiting runs of other owners. A "program"
+            holds a run, and its lease, only for a caller.
+        was_frozen: Whether its monotonic clock has stood still during a pause, so that it cannot know that its lease has expired.
+    """
+
+    def __init__(self, world: World, name: str) -> None:
+        self.world = world
+        self.name = name
+        self.is_up = self.is_serving = self.was_frozen = False
+        self._skew_s = world.rng.choice((0.0, 0.0, 0.0, 2.0, -2.0))
+        self.role = _ROLES[world.seed % len(_ROLES)] or world.rng.choice(("actor", "server", "program"))
+        self._previous_owner = ""
+
+    @property
+    def now(self) -> float:
+        """The time on this machine's wall clock."""
+        return self.world.now + self._skew_s
+
+    @property
+    def is_paused(self) -> bool:
+        return self.is_up and self.loop.is_paused
+
+    # --- the process -----------------------------------------------------------------------------------------------------------
+
+    def boot(self) -> None:
+        """Start a process."""
+        world = self.world
+        self.loop = world.new_loop()
+        self.loop.skew_s = self._skew_s
+        self.is_up, self.was_frozen = True, False
+        self._pipelines: dict[bytes, HostedPipeline] = {}
+        self._breakers, self._rules = SimulatedBreakers(self), SimulatedRules(self)
+        store = cast("RunStore", Connection(world, self.loop, self._appending, self._appended))
+        owner = Owner(store, LIMITS.lease_ttl_s, f"{self.name}.")
+        listener = (lambda *_: None) if world.rng.random() < 0.5 else None  # events change what a machine emits
+        logs = RunLogs(store, NoCipher())
+        self.manager = _CheckedManager(
+            logs,
+            owner,
+            self._make_executor,
+            self._find_pipeline,
+            persistent=self.role != "program",
+            on_event=listener,
+            poll_s=_POLL_S,
+            drain_s=_DRAIN_S,
+        )
+        self.manager.world = world
+        world.note("boot", owner.id)
+        predecessor = self._previous_owner if self.role == "actor" and world.rng.random() < 0.5 else ""
+        self.spawn(self._run_program() if self.role == "program" else self._serve(predecessor))
+        self._previous_owner = owner.id
+        self.loop.call_later(_FAULT_INTERVAL_S, self._maybe_disturb)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the process."""
+        return self.loop.create_task(work)
+
+    async def _serve(self, predecessor: str) -> None:
+        """Take a lease and adopt orphans."""
+        manager = self.manager
+        while not self.is_serving:
+            try:
+                if predecessor:
+                    await manager.store.revoke_lease(predecessor)
+                await manager.owner.enter()
+                self.is_serving = True
+            except StoreError:
+                await asyncio.sleep(_POLL_S)
+        while self.is_serving:
+            with contextlib.suppress(StoreError):
+                if not manager.owner.is_late and self._unattended():
+                    await manager.adopt_orphans(watch_waiting=self.role == "server")
+                    await manager.resume_lost()
+            await asyncio.sleep(_ADOPTION_INTERVAL_S)
+
+    async def _run_program(self) -> None:
+        """Resume the runs that no process executes, like a user who calls `resume` or `recover`."""
+        self.is_serving = True
+        while self.is_serving:
+            for run_id in self._unattended():
+                if not needs_operator(self.world.checkers.logs[run_id].parked or ()) and self.world.rng.random() < 0.5:
+                    is_passive = self.world.rng.random() < 0.7
+                    self.submit(RunRequest(run_id, None, passive=is_passive, restart=not is_passive))
+            await asyncio.sleep(_ADOPTION_INTERVAL_S)
+
+    def _unattended(self) -> list[str]:
+        """Return the unfinished runs that no running process executes, unless they are held here. Without any, a search is wasted time."""
+        managers = [node.manager for node in self.world.nodes if node.is_up and not node.is_paused and not node.manager.owner.is_late]
+        open_runs = self.world.store.table.open_runs()
+        return [run for run in open_runs if not self.manager.holds(run) and not any(run in manager.runs for manager in managers)]
+
+    def submit(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None] = lambda _: None) -> None:
+        """Submit or resume a run. `on_accepted` is told whether the run was created."""
+        self.spawn(self._follow(request, on_accepted) if self.role == "program" else self._submit(request, on_accepted))
+
+    async def _submit(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]) -> None:
+        (answer,) = await self.manager.submit([request])
+        if isinstance(answer, bool):
+            on_accepted(answer)
+        elif isinstance(answer, StoreError):
+            raise answer
+        else:
+            raise Violation("a repeated submission is accepted", f"{request.run_id}: {answer!r}")
+
+    async def _follow(self, request: RunRequest[HostedPipeline], on_accepted: Callable[[bool], None]) -> None:
+        """Hold the lease until the run has left this process. Some callers give up early, which drains their run."""
+        manager, world = self.manager, self.world
+        caller = request.follower = _Caller(world, until_waiting=request.restart)
+        request.listening = world.rng.random() < 0.5
+        async with manager.owner:
+            await self._submit(request, on_accepted)
+            if world.chance("caller_gives_up"):
+                self.loop.call_later(world.rng.uniform(0.0, 10.0), manager.release, request.run_id, caller)
+            await caller.has_ended.wait()
+            await manager.stop_if_idle()
+
+    def _make_executor(self, manager: RunManager[HostedPipeline]) -> SimulatedExecutor:
+        self._executor = SimulatedExecutor(self, manager)
+        return self._executor
+
+    def hosted(self, plan: Plan) -> HostedPipeline:
+        """Return the pipeline of a plan as this process hosts it."""
+        if plan.fingerprint not in self._pipelines:
+            hosted = self._pipelines[plan.fingerprint] = HostedPipeline(compiled(plan, self._rules))
+            hosted.breakers = self._breakers
+        return self._pipelines[plan.fingerprint]
+
+    async def _find_pipeline(self, admitted: Plan) -> HostedPipeline:
+        return self.hosted(admitted)
+
+    # --- messages --------------------------------------------------------------------------------------------------------------
+
+    def deliver(self, run: str, event: AnyEvent, step: int = -1) -> None:
+        """Pass a message to the current process, even if it was meant for an earlier one."""
+        if self.is_up and isinstance(event, PermitGranted | PermitDenied):
+            self.loop.call_soon(self._breakers.receive, run, event)
+        elif self.is_up:
+            self.loop.call_soon(self._executor.receive, run, event, step)
+
+    # --- checks ----------------------------------------------------------------------------------------------------------------
+
+    def _appended(self, run_id: str) -> None:
+        if (run := self.manager.runs.get(run_id)) is not None:
+            self.world.guarded(self.world.checkers.live, run_id, run.state)
+
+    # --- faults ----------------------------------------------------------------------------------------------------------------
+
+    def crash(self) -> None:
+        """Kill the process. A new one starts some time later."""
+        if not self.is_up:
+            return
+        self.world.note("crash", self.manager.owner.id)
+        self.is_up = self.is_serving = False
+        self.loop.kill()
+        for run in self.manager.runs.values():
+            self.world.services.cancel_all(run.run_id, run.machine.token)
+        self.world.after(self.world.rng.uniform(0.5, 30.0), self.boot)
+
+    def heal(self) -> None:
+        """Let a paused process continue."""
+        if self.is_paused:
+            self.loop.resume()
+
+    def survives_command(self, loop: object) -> bool:
+        """Crash at random before a command is carried out. Return whether the process of `loop` is still alive."""
+        if self.is_up and loop is self.loop and self.world.chance("crash_amid_commands"):
+            self.crash()
+        return self.is_up and loop is self.loop
+
+    def _appending(self, entries: Sequence[AppendEntry]) -> None:
+        for entry in entries if self.loop.is_alive else ():
+            if entry.token.owner != self.manager.owner.id:
+                self.world.fail(Violation("law 3: an owner uses its own token", f"{self.manager.owner.id} writes as {entry.token}"))
+        if self.loop.is_alive and self.world.chance("crash_before_append"):
+            self.crash()
+        elif self.loop.is_alive and self.world.chance("crash_after_append"):
+            self._after(self.world.delay(0.0, 0.1), self.crash)
+
+    def _maybe_disturb(self) -> None:
+        world = self.world
+        if not world.healed:
+            self.loop.call_later(_FAULT_INTERVAL_S, self._maybe_disturb)
+        if world.chance("pause"):
+            self._pause()
+        elif self.is_serving and world.chance("drain"):
+            world.note("drain", self.manager.owner.id)
+            self.is_serving = False
+            self.spawn(self._shut_down())
+            self._after(world.rng.uniform(4.0, 40.0), self.crash)
+
+    def _pause(self) -> None:
+        world = self.world
+        length_s = world.rng.choice((1.0, 4.0, 8.0, 15.0, 40.0)) * (0.5 + world.rng.random())
+        lag_s = length_s if world.chance("frozen_clock") else 0.0
+        world.note("pause", self.manager.owner.id, length_s, lag_s)
+        self.loop.pause()
+        self._after(length_s, lambda: self._resume(lag_s))
+
+    def _resume(self, lag_s: float) -> None:
+        if self.loop.is_paused:
+            self.was_frozen |= lag_s > 0.0
+            self.loop.resume(lag_s)
+
+    async def _shut_down(self) -> None:
+        await self.manager.close()
+        await (self.manager.owner.release() if self.role == "program" else self.manager.owner.leave())
+        self.crash()
+
+    def _after(self, delay_s: float, action: Callable[[], None]) -> None:
+        """Do something to the current process later, unless it has died by then."""
+        loop = self.loop
+        self.world.after(delay_s, lambda: loop.is_alive and action())
