@@ -72,13 +72,11 @@ class Cluster(ClusterClient):
         """
         chosen = settings_of(**settings)
         names.check_deployment(chosen.name)
-        if settings.get("directory") is not None and "store" in settings and chosen.store != "embedded":
-            raise InvalidConfig(
-                f"directory must be omitted with a store URL, got {str(chosen.directory)!r}. Only store='embedded' uses it."
-            )
         if chosen.telemetry:
             import_object(chosen.telemetry)  # here, where a wrong path is the caller's mistake
         store_of(chosen)  # a wrong URL or key is refused before Ray starts, which takes seconds
+        if chosen.store != "embedded" and chosen.directory not in {None, settings_of().directory}:  # one from the environment is a default
+            raise InvalidConfig(f"directory must be omitted with a store URL, got '{chosen.directory}'. Only store='embedded' uses it.")
         owns_ray = ray_session.start_or_join(chosen, address)
         deployed: Deployment | None = None
         cluster: Self | None = None

@@ -277,7 +277,7 @@ def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
                 named = cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook) if work.pipeline else None
                 for run_id in map(str, wanted):
                     try:
-                        coordinator = named or cluster.handle(run_id).coordinator
+                        coordinator = named or cluster.handle(run_id).handle.coordinator
                         again = work.again
                         call = coordinator.resume(run_id) if again is None else coordinator.retry(run_id, **again._asdict())
                         results.append(cluster.background.run(call))

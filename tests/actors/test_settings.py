@@ -593,6 +593,12 @@ def test_launch_rejects_settings_without_effect(settings: dict[str, Any], messag
         Cluster.launch(**settings)
 
 
+def test_directory_from_the_environment_is_allowed_beside_a_store_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
+    with pytest.raises(InvalidConfig, match="num_cpus"):  # the next check
+        Cluster.launch(store="redis://store:1", directory="logs", address="127.0.0.1:1", num_cpus=3)
+
+
 def test_map_rejects_settings_beside_a_coordinator() -> None:
     with cluster_of(FakeCoordinator()) as cluster, pytest.raises(InvalidConfig, match="got max_retries"):
         cluster.map(coordinator_of(cluster), [], max_retries=0)

@@ -140,7 +140,7 @@ def test_a_step_takes_name_fn_goal_criticality_and_retries_in_this_order() -> No
 
 
 def test_our_own_step_keywords_exist() -> None:
-    wanted = "after timeout_s max_errors needs_approval approve_before samples version isolate num_cpus num_gpus resources"
+    wanted = "after timeout_s max_errors needs_approval approve_before vote version isolate num_cpus num_gpus resources"
     assert set(wanted.split()) <= set(_required(Step))
 
 
