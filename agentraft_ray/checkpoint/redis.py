@@ -644,16 +644,20 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """See `RunStore.inboxes`. One command for every 500 empty inboxes; on a Redis Cluster, one round trip to each server."""
         found: dict[str, list[Command]] = {}
         for start in range(0, len(run_ids), _CHUNK):
-            if await self._may_have_commands(run_ids[start : start + _CHUNK]):
-                found |= await super().inboxes(run_ids[start : start + _CHUNK])
+            found |= await self._search_inboxes(run_ids[start : start + _CHUNK])
         return found
 
-    async def _may_have_commands(self, run_ids: Sequence[str]) -> bool:
+    async def _search_inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+        """Find the few inboxes that are not empty by bisection, so that other reads do not queue behind hundreds of empty ones."""
         keys = [self.keys.run(run_id).inbox for run_id in run_ids]
-        try:
-            return bool(await self._calls.read(lambda client: client.exists(*keys), ""))
-        except StoreError:  # on a Redis Cluster, the other servers may still answer
-            return True
+        with contextlib.suppress(StoreError):  # on a Redis Cluster, the other servers may still answer
+            count = await self._calls.read(lambda client: client.exists(*keys), "")
+            if not count:
+                return {}
+            if 2 * count < len(run_ids):
+                half = len(run_ids) // 2
+                return await self._search_inboxes(run_ids[:half]) | await self._search_inboxes(run_ids[half:])
+        return await super().inboxes(run_ids)
 
     async def open_runs(self) -> list[str]:
         """See `RunStore.open_runs`."""

@@ -144,10 +144,9 @@ class ManagedRun(ActiveRun, Generic[P]):
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
         rewound_at: The length of the log when a loss of records was detected, or 0.
         stopping: The tasks of cancelled steps and verifiers in this process, which may still be cleaning up.
-        wait_checks: The number of times that the inbox was read before reporting a wait. Only the latest read may report it.
     """
 
-    __slots__ = ("context", "followers", "is_reported", "joining", "lapses", "listeners", "rewound_at", "stopping", "wait_checks")
+    __slots__ = ("context", "followers", "is_reported", "joining", "lapses", "listeners", "rewound_at", "stopping")
     hosted: P
 
     def __init__(
@@ -166,7 +165,7 @@ class ManagedRun(ActiveRun, Generic[P]):
         self.listeners = [follower for follower, listens in self.followers.items() if listens]
         super().__init__(hosted, state, store, cipher, trace, listening=listening or bool(self.listeners))
         self.context = contextvars.copy_context() if context is None else context
-        self.lapses = self.rewound_at = self.wait_checks = 0
+        self.lapses = self.rewound_at = 0
         self.is_reported = False
         self.joining: list[Follower] = []
         self.stopping: list[asyncio.Task[None]] = []

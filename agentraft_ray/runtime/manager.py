@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import math
 import random
@@ -159,6 +160,8 @@ class RunManager(Generic[P]):
         self._yielded: OrderedDict[str, None] = OrderedDict()  # left to another owner, or found finished
         self._missed: set[str] = set()  # runs that the queue named while they were being admitted
         self._resting: set[ManagedRun[P]] = set()  # runs that have waited for a human; most still do
+        self._unreported: dict[ManagedRun[P], bool] = {}  # runs that have started to wait -> whether to check their owner
+        self._reporter: asyncio.Task[None] | None = None
         self._has_left = asyncio.Event()
         self._recoveries = asyncio.Semaphore(_MAX_RECOVERIES)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -796,19 +799,24 @@ class RunManager(Generic[P]):
                 follower.failed(run.run_id, self._closed_error(run.run_id), run)
 
     def _report_wait_soon(self, run: ManagedRun[P], *, checks_owner: bool) -> None:
-        run.wait_checks += 1
         run.is_reported = False
-        self.spawn(self._report_wait(run, run.wait_checks, checks_owner))
+        self._unreported[run] = checks_owner or self._unreported.get(run, False)
+        if self._reporter is None or self._reporter.done():
+            self._reporter = self.spawn(self._report_waits())
 
-    async def _report_wait(self, run: ManagedRun[P], check: int, checks_owner: bool) -> None:
+    async def _report_waits(self) -> None:
+        """Check and report new waits in batches. One read per run would delay commands behind thousands of reads."""
+        while self._unreported:
+            batch = {run: self._unreported.pop(run) for run in list(itertools.islice(self._unreported, _CHUNK))}
+            inboxes = await self.store.inboxes([run.run_id for run in batch if run.followers])
+            with contextlib.suppress(StoreError):
+                await self._check_owners(run.run_id for run, checks_owner in batch.items() if checks_owner)
+            for run in batch:
+                if not run.is_gone and run.announced_waits is not None and run not in self._unreported:
+                    self._report_wait(run, inboxes.get(run.run_id, []))
+
+    def _report_wait(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
         """Report a wait, unless the decision has already been sent and is only not delivered yet."""
-        commands: list[Command] = []
-        with contextlib.suppress(StoreError):
-            commands = await self.store.inbox(run.run_id) if run.followers else []
-            if checks_owner:
-                await self.drop_taken_over([run])
-        if run.is_gone or run.wait_checks != check or run.announced_waits is None:
-            return
         if run.ready is not None or not run.machine.idle or any(command.id not in (run.seen or ()) for command in commands):
             run.announced_waits = None  # the scheduler reports the wait again if it persists
             self.appends.after(self.scheduler.take, run.run_id, commands)

@@ -77,6 +77,26 @@ async def test_cancellation_reads_only_the_inbox_of_its_run() -> None:
         assert set(store.read_ids) == {"r77"}
 
 
+@pytest.mark.usefixtures("without_sweeps")
+async def test_inboxes_of_runs_that_start_to_wait_are_read_in_batches() -> None:
+    gate, batches = asyncio.Event(), list[int]()
+
+    class GatedStore(InMemoryCheckpointStore):
+        async def inboxes(self, run_ids: Sequence[str]) -> dict[str, list[Command]]:
+            batches.append(len(run_ids))
+            await gate.wait()
+            return await super().inboxes(run_ids)
+
+    store = GatedStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
+        results = asyncio.gather(*(coordinator.run(Task("quick", id=f"r{number}")) for number in range(100)))
+        await until(lambda: sum(row.status == "parked" for row in store.table.runs.values()) == 100)
+        gate.set()
+        assert all(result.is_parked for result in await results)
+    assert sum(batches) == 100
+    assert len(batches) <= 2
+
+
 async def test_sweep_finds_a_command_whose_queue_entry_was_lost() -> None:
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
