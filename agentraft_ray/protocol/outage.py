@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from agentraft_ray.outages import SCOPE, Outage
 from agentraft_ray.protocol.attempt import Attempt, Phase
+from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.protocol.messages import ShutScope, StepRaised
 from agentraft_ray.protocol.records import Wait
 from agentraft_ray.protocol.run import Run
-from agentraft_ray.protocol.history import StepHistory
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["ended", "judge_again_at", "note", "pause_s", "scope", "shut", "spread_retry", "wait", "wait_until"]
