@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
 import uuid
@@ -305,3 +306,20 @@ def test_a_step_fans_out_and_a_worker_that_is_killed_halfway_costs_no_document_t
 def test_runs_that_a_step_begins_share_its_budget(cluster: Cluster) -> None:
     result = wrap(SHARING, cluster=cluster, budget=Budget(tokens=100)).run_sync(Task("spend it all"))
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 120), result.error
+
+
+async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Path) -> None:
+    repaired = tmp_path / "repaired"
+
+    def work(ctx: StepContext) -> int:
+        repaired.read_text()
+        return os.getpid()
+
+    async with wrap(Pipeline([Step("work", work, max_retries=0)]), verifier=MockVerifier(), cluster=cluster) as coordinator:
+        failed = await coordinator.run(Task("Work"))
+        assert failed.status == "failed"
+        repaired.touch()
+        await coordinator.reopen(failed.run_id)
+        result = await (await coordinator.recover(failed.run_id)).result()
+    assert result.success
+    assert result.output != os.getpid()
