@@ -110,6 +110,8 @@ class Agent:
         replayed = {entry.path for entry in entries}
         acts = world.agents.acts(run, command)
         self.acts = [act for act in acts if act.path not in replayed and act.path[:SEGMENT_BYTES] not in replayed]
+        if world.checkers.logs[run].rejections[command.step, command.lineage]:
+            world.seen["effect after a rejection"] += any(act.kind == "effect" for act in acts)
         self.is_unfinished = False  # it has ended, but its effect has not
         if self.is_current:
             self._check_replay([(entry.path, entry.position) for entry in entries], {act.path for act in acts})
@@ -205,10 +207,9 @@ class Agent:
             self._request([self._event(act, "began", restarts=restarts)], partial(self._begun, act, self.node.now))
 
     def _begun(self, act: Act, asked_at: float, reply: CallAcknowledged) -> None:
-        world, log = self.world, self.world.checkers.logs[self.run]
+        world = self.world
         if act.kind == "effect":
             world.seen["effect after a rollback"] += self.command.lineage > 0
-            world.seen["effect after a rejection"] += log.rejections[self.command.step, self.command.lineage] > 0
         if reply.position < 0:
             self._perform(act, asked_at) if act.kind == "effect" else self._await_child(act)
         elif reply.is_over:

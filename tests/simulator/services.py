@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from agentraft_ray.breaker import BreakerState, Denied, Permit
@@ -56,6 +57,7 @@ class Services:
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
         self._verdicts = 0
+        self._overdue: dict[tuple[str, int], Callable[[], None]] = {}  # lost verdicts, which turn up when their step runs again
         # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what an earlier one was told.
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
         self._rests: dict[tuple[object, ...], tuple[float, Call]] = {}  # question -> when to ask again by the owner's clock, who said so
@@ -68,6 +70,8 @@ class Services:
         digest_ = digest_of(world.checkers.logs[run].task, *map(digest, inputs))
         self._running[run, call] = []
         world.seen["RunStep"] += 1
+        if (run, command.step) in self._overdue:
+            world.after(0.0, self._overdue.pop((run, command.step)))
         world.note("run", run, call, command.step, command.lineage, command.attempt, command.sample)
         new = self.execute(node, command, run, (command.step, command.lineage, command.attempt, command.sample), digest_, node.now)
         if world.chance("worker_lost"):
@@ -214,7 +218,9 @@ class Services:
         self._asked[run, command.call] = []
         judgement = self._judgement(node, command, run, command.step, command.attempt, inputs, data, previous)
         world.note("verify", run, command.call, command.step, command.attempt, command.position, previous)
-        if not world.chance("verdict_lost"):
+        if world.chance("verdict_lost"):
+            self._overdue[run, command.step] = partial(self._judge, node, run, command, judgement, data)
+        else:
             world.after(world.rng.uniform(0.05, 2.0), self._judge, node, run, command, judgement, data)
 
     def verify_now(self, node: Node, run: str, command: Verify, data: bytes, inputs: Sequence[bytes]) -> VerificationResult | None:
