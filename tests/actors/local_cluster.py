@@ -470,6 +470,11 @@ class LocalCluster:
     def actor(self, name: str) -> Any:
         return self.incarnations[name].actor
 
+    async def resume_all(self, name: str) -> int:
+        """Call `resume_all` inside the actor's incarnation, so that the tasks and timers that it starts end with the actor."""
+        count: int = await self.within(self.incarnations[name], self.actor(name).resume_all())
+        return count
+
     def coordinator_of(self, run_id: str) -> str:
         return self.coordinators[names.shard_of(run_id, self.coordinator_count)]
 

@@ -396,7 +396,7 @@ async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its
         lost.kill(name, again=False)
     successor = await start(cluster_id="c2", limits=limits)
     successor.tally = lost.tally
-    assert await successor.actor(COORDINATOR).resume_all() == 0, "its lease still stands"
+    assert await successor.resume_all(COORDINATOR) == 0, "its lease still stands"
     await until(lambda: passes() > limits.lease_ttl_s, "a lease's time")
     await successor.actor(COORDINATOR).store.revoke_lease(owner)
     await until(lambda: passes() and lost.tally.count("b") == 2, "the run goes on")
@@ -412,7 +412,7 @@ async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_an
     client, gates = await living.client(), Gates()
     subscriber = await client.submit(client.host([quick("a"), gates.step("b")]), "run")
     await until(lambda: living.tally.count("b") == 1, "b")
-    assert await other.actor(other.coordinators[0]).resume_all() == 0
+    assert await other.resume_all(other.coordinators[0]) == 0
     living.hung.add((living.workers[0], "disown"))  # so that the restart takes its time
     living.kill(living.coordinators[0])
     await until(lambda: living.tally.count("b") == 2, "b again")
@@ -485,7 +485,7 @@ async def test_a_coordinator_that_comes_back_knows_its_runs_though_another_clust
     subscriber = await client.submit(client.host([gates.step("a")]), "run")
     await until(lambda: cluster.tally.count("a") == 1, "a")
     other = await start(cluster_id="c2", limits=limits)
-    await other.actor(COORDINATOR).resume_all()
+    await other.resume_all(COORDINATOR)
     cluster.kill(COORDINATOR)
     await until(lambda: cluster.tally.count("a") == 2, "a again: the lease of the last incarnation is revoked")
     gates.of("a").set()

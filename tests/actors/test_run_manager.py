@@ -441,7 +441,7 @@ async def test_a_run_whose_log_has_lost_records_is_parked_as_rewound(cluster: Lo
     assert result.waiting_for[0].startswith("rewound:")
     before = await cluster.records("run")
     cluster.kill(COORDINATOR)
-    assert await cluster.actor(COORDINATOR).resume_all() == 0
+    assert await cluster.resume_all(COORDINATOR) == 0
     assert await cluster.records("run") == before, "it waits for somebody"
     await client.client_of("run").call("resume", ["run"])
     assert (await client.run(compiled, "run", None)).success
@@ -462,7 +462,7 @@ async def test_a_log_that_cannot_be_read_keeps_a_new_coordinator_from_no_other_r
         server.lset(reader.keys.run("damaged").log, -1, b"?")
     await reader.close()
     cluster.kill(COORDINATOR)
-    await cluster.actor(COORDINATOR).resume_all()
+    await cluster.resume_all(COORDINATOR)
     await until(lambda: "whole" in cluster.actor(COORDINATOR).scheduler.runs, "the other run")
 
 
@@ -578,7 +578,7 @@ async def test_a_drained_coordinator_leaves_its_runs_to_another_cluster(start: S
     gate.set()
     other = await start(cluster_id="c2")
     other.tally = cluster.tally
-    assert await other.actor(COORDINATOR).resume_all() == 6
+    assert await other.resume_all(COORDINATOR) == 6
     again = await other.client()
     for n in range(5):
         assert (await again.run(compiled, f"run{n}", None)).success
