@@ -11,7 +11,7 @@ from agentraft_ray.blocking import in_thread, is_async
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.guard.context import GuardTrace, ReadLog
 from agentraft_ray.guard.permits import permitted, requiring_permit
-from agentraft_ray.guard.tools import ToolInfo, bind_arguments, describe_tool, function_of, name_of
+from agentraft_ray.guard.tools import ToolInfo, bind_arguments, describe_tool, function_of, name_of, takes_any_keyword
 from agentraft_ray.limits import Limits
 from agentraft_ray.outages import Outage, outage_of
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -76,7 +76,7 @@ class _Precondition:
         self.parameters = [one.name for one in named if one.name not in _TRACE_PARAMETERS]
         self._function = function
         self._is_async = is_async(function)
-        self._takes_all = len(named) < len(parameters)
+        self.takes_all = len(named) < len(parameters)
         self._trace_parameters = [one.name for one in named if one.name in _TRACE_PARAMETERS]
         self._hint = " ".join((function.__doc__ or "").split()) if inspect.isroutine(function) else ""
         self._passed = RuleVerdict(name, "pass")
@@ -84,7 +84,7 @@ class _Precondition:
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
         reads, arguments = ReadLog(self._is_async), trace.call.arguments
         own_trace = GuardTrace(trace.call, trace.calls, trace.task, trace.reader, trace.history, reads)
-        keywords = dict(arguments) if self._takes_all else {name: arguments[name] for name in self.parameters if name in arguments}
+        keywords = dict(arguments) if self.takes_all else {name: arguments[name] for name in self.parameters if name in arguments}
         keywords.update(dict.fromkeys(self._trace_parameters, own_trace))
         try:
             is_threaded = use_threads and not self._is_async
@@ -259,8 +259,12 @@ class Guard:
             if name in self._tools and function is not None:
                 self.check_parameters({name: describe_tool(tool).parameters})
 
-    def effect_name(self, name: str, function: Callable[..., Any]) -> str:
-        """Return the effect that ``ctx.once(name, function)`` performs. Raises InvalidConfig unless exactly one effect matches."""
+    def effect_name(self, name: str, function: Callable[..., Any], arguments: Mapping[str, Any]) -> str:
+        """Return the effect that ``ctx.once(name, function)`` performs with these arguments.
+
+        Raises:
+            InvalidConfig: Not exactly one effect matches, or the function hides an argument from the rules, as a lambda or partial can.
+        """
         candidates = {name, name_of(function) or name}
         matches = candidates & self._tools.keys()
         if len(matches) != 1:
@@ -268,13 +272,29 @@ class Guard:
                 f"the function or the name of a guarded effect must match exactly one of the guard's effects {sorted(self._tools)}, "
                 f"got {sorted(candidates)}."
             )
-        return matches.pop()
+        tool = matches.pop()
+        if not self._shadow and (hidden := self._checked_parameters(self._tools[tool], function) - arguments.keys()):
+            raise InvalidConfig(
+                f"the effect {tool!r} must receive the arguments that its rules check, got none for {sorted(hidden)}. "
+                "Pass them to ctx.once instead of binding them in a lambda or partial."
+            )
+        return tool
+
+    def _checked_parameters(self, tool: ToolInfo, function: Callable[..., Any]) -> set[str]:
+        """Return the parameters that a function which stands in for a tool must have, or else its rules would check default values."""
+        if _is_same(tool.function, getattr(function, "__func__", function)):
+            return set()
+        rules, declared = self._preconditions.get(tool.name, ()), set(tool.parameters or tool.defaults)
+        named = {parameter for rule in rules for parameter in rule.parameters}
+        checks_all = tool.name in self._verifiers or any(rule.takes_all for rule in rules)
+        return (named & declared if takes_any_keyword(function) else named) | (declared if checks_all else set())
 
     async def run_unrecorded(
         self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], task: Task
     ) -> Any:
         """Check and perform an effect for a step that a test calls directly. Raises ActionBlocked unless every rule passes."""
-        tool, arguments = self.effect_name(name, function), bind_arguments(function, args, kwargs)
+        arguments = bind_arguments(function, args, kwargs)
+        tool = self.effect_name(name, function, arguments)
         verdicts = await self.check(GuardTrace(TracedCall(kind="effect", name=tool, arguments=arguments), task=task))
         if not self._shadow and (objections := [(one.rule, one.hint) for one in verdicts if not one.passed]):
             raise blocked_error(tool, objections)

@@ -9,7 +9,7 @@ from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["ToolInfo", "bind_arguments", "describe_schema", "describe_tool", "function_of", "name_of"]
+__all__ = ["ToolInfo", "bind_arguments", "describe_schema", "describe_tool", "function_of", "name_of", "takes_any_keyword"]
 
 _NAME_ATTRIBUTES = ("qualified_name", "tool_name", "name", "__name__")  # OpenAI Agents, Strands, LangChain and PydanticAI, functions
 _FUNCTION_ATTRIBUTES = ("coroutine", "func", "function", "__wrapped__")
@@ -85,6 +85,12 @@ def bind_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: 
     for name, value in bound.arguments.items():
         arguments |= value if signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD else {name: value}
     return arguments
+
+
+def takes_any_keyword(function: Callable[..., Any]) -> bool:
+    """Return True if a function has a ``**`` parameter, or its signature is unknown."""
+    signature = _signature(function)
+    return signature is None or any(one.kind is one.VAR_KEYWORD for one in signature.parameters.values())
 
 
 def _signature(function: Callable[..., Any] | None) -> inspect.Signature | None:

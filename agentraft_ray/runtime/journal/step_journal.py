@@ -118,7 +118,8 @@ class StepJournal:
             if not isinstance(guard, Guard):
                 raise TypeError(f"guard must be a Guard, got {type(guard).__name__}. Add a verifier to one with guard.before().")
             args, kwargs = copy.deepcopy((args, dict(kwargs)))  # the caller cannot change them after the rules have seen them
-            action = GuardedAction(guard, guard.effect_name(name, fn), bind_arguments(fn, args, {**kwargs, **key}))
+            received = bind_arguments(fn, args, {**kwargs, **key})
+            action = GuardedAction(guard, guard.effect_name(name, fn, received), received)
         spec = CallSpec(
             name=name,
             fn=functools.partial(fn, *args, **kwargs, **key),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any
 
 import pytest
@@ -394,3 +395,23 @@ async def test_step_that_is_called_directly_checks_its_guard() -> None:
     assert await shop.step(150, 100).execute(ctx) == [BLOCKED, "paid 100"]
     with pytest.raises(InvalidConfig, match="exactly one of the guard's effects"):
         await ctx.once("other", shop.balance, guard=shop.guard)
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("wrapper", ["partial", "lambda"])
+async def test_function_that_hides_a_checked_argument_is_rejected(wrapper: str, by_name: bool) -> None:
+    paid: list[int] = []
+
+    def refund(amount: int = 5) -> None:
+        paid.append(amount)
+
+    guard = Guard(effects=["refund" if by_name else refund])
+    guard.before("refund", lambda amount=5: amount <= 100)
+
+    async def support(ctx: StepContext) -> str:
+        await ctx.once("refund", partial(refund, 150) if wrapper == "partial" else lambda: refund(150), guard=guard)
+        return "done"
+
+    result = await coordinator_for(Step("support", support)).run(TASK)
+    assert paid == []
+    assert "must receive the arguments that its rules check, got none for ['amount']" in str(result.error)
