@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -82,8 +84,9 @@ class _Precondition:
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
-        reads, arguments = ReadLog(self._is_async), trace.call.arguments
-        own_trace = GuardTrace(trace.call, trace.calls, trace.task, trace.reader, trace.history, reads)
+        reads, call = ReadLog(self._is_async), _copied(trace.call)
+        arguments = call.arguments
+        own_trace = GuardTrace(call, trace.calls, trace.task, trace.reader, trace.history, reads)
         keywords = dict(arguments) if self.takes_all else {name: arguments[name] for name in self.parameters if name in arguments}
         keywords.update(dict.fromkeys(self._trace_parameters, own_trace))
         try:
@@ -119,7 +122,7 @@ class _VerifierRule:
     name: str
 
     async def check(self, trace: GuardTrace, timeout_s: float) -> RuleVerdict:
-        call = trace.call
+        call = _copied(trace.call)
         goal = (
             f"Call the tool {call.name} only if the task and the earlier calls justify it, and with the right arguments. "
             "The output is the arguments of the proposed call, which has not run yet."
@@ -127,6 +130,16 @@ class _VerifierRule:
         step = Step(call.name, _proposed_call, goal, Criticality.HIGH, may_be_empty=True)
         request = VerifyInput(trace.task, step, dict(call.arguments), trace.history, deadline_s=timeout_s, calls=trace.calls)
         return _from_result(self.name, await ask(self.verifier, request))
+
+
+def _copied(call: TracedCall) -> TracedCall:
+    """Return a copy that one rule may change. A validator can produce objects that cannot be copied, and these are shared."""
+    copies = dict(call.arguments)
+    for name, value in call.arguments.items():
+        if type(value) not in (str, int, float, bool):
+            with contextlib.suppress(TypeError, copy.Error):
+                copies[name] = copy.deepcopy(value)
+    return replace(call, arguments=copies)
 
 
 def _proposed_call(_: object) -> Any:

@@ -187,3 +187,11 @@ def test_decorated_effect_needs_a_permit_for_its_arguments() -> None:
         with pytest.raises(NonRetryableError, match="other values"):
             checked("B")
     assert Guard(shadow=True).effect(total_of)("A") == 100
+
+
+async def test_rule_cannot_change_the_arguments_that_later_rules_see() -> None:
+    guard = Guard(effects=["pay"])
+    guard.before("pay", lambda amounts: amounts.pop() > 0)
+    guard.before("pay", lambda amounts: sum(amounts) <= 100)
+    verdicts = await guard.check(GuardTrace(TracedCall(kind="effect", name="pay", arguments={"amounts": [5, 500]})))
+    assert [verdict.outcome for verdict in verdicts] == ["pass", "block"]

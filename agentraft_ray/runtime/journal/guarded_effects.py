@@ -6,12 +6,10 @@ and their verdicts are part of the record of its start. After any wait, the effe
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import dataclasses
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -131,7 +129,7 @@ class GuardedEffectCall(EffectCall):
     async def _run_rules(self) -> list[RuleVerdict]:
         execution, action, ctx = self.execution, self._action, self.execution.host.ctx
         calls = await execution.host.enter(lambda bridge: bridge.on_host(execution.trace()))
-        call = TracedCall(kind="effect", name=action.tool, arguments=_copied(action.arguments))
+        call = TracedCall(kind="effect", name=action.tool, arguments=action.arguments)
         trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx))
         token = current_scope.set(self._gate.fresh_scope(self.scope))
         try:
@@ -211,12 +209,3 @@ class GuardedEffectCall(EffectCall):
             raise
         record(encode_leniently(result, execution.limits.max_payload_bytes), None)
         return result
-
-
-def _copied(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy that rules may change. A validator can produce objects that cannot be copied, and these are shared."""
-    copies = dict(arguments)
-    for name, value in arguments.items():
-        with contextlib.suppress(TypeError, copy.Error):
-            copies[name] = copy.deepcopy(value)
-    return copies
