@@ -31,6 +31,7 @@ from agentraft_ray.trace import Action
 from agentraft_ray.values.annotations import UNIONS, classes_within, field_types, namespace_of, parts_of, return_type
 from agentraft_ray.values.fitting import Fitting
 from agentraft_ray.values.instances import Misfit, family_of, is_data_class, is_schema_of_others, kept_as
+from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted_leaves
 
 __all__ = [
     "TASK_INPUTS",
@@ -151,6 +152,7 @@ class OutputType:
 
         Unless it `is_new`, which is to say that it has not been judged yet, only the data classes count of what is declared.
         """
+        value = None
         try:
             value = self._codec.decode(data)
             if type(value) is self.annotation and self.annotation in _PLAIN:
@@ -159,6 +161,7 @@ class OutputType:
         except Misfit as misfit:
             flaws, wanted = _flaws_of(misfit), said(self.annotation)
             message = f"step {self.step!r}: its output does not fit {wanted}, which it declares: {'; '.join(flaws)}"
+            flaws = _flaws_with_values(misfit, value) if is_new else flaws  # for the verdict; the message may reach a log line
             raise OutputMismatch(message, step=self.step, type=wanted, flaws=flaws) from None
 
     # --- classes by their names: see `codec.Classes` -------------------------------------------------------------------------
@@ -301,6 +304,13 @@ TASK_INPUTS = _TaskInputs()
 
 def _flaws_of(misfit: Misfit) -> tuple[str, ...]:
     return tuple([f"{place.lstrip('.')}: {what}" if place else what for place, what in misfit.flaws])
+
+
+def _flaws_with_values(misfit: Misfit, value: Any) -> tuple[str, ...]:
+    flaws = [(place.lstrip("."), what) for place, what in misfit.flaws]
+    values = quoted_leaves(value, {place for place, _ in flaws})
+    lines = [(place, f"{escaped(place)}: {what}" if place else what) for place, what in flaws]
+    return tuple(evidence_line(line, values[place]) if place in values else line for place, line in lines)
 
 
 def output_types(pipeline: Pipeline) -> list[OutputType]:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from agentraft_ray.tracebacks import without_secrets
-from agentraft_ray.verifier.content import render
+from agentraft_ray.verifier.content import leaves, render
 from agentraft_ray.verifier.untrusted_text import written_out
 
-__all__ = ["MASK", "MAX_QUOTED_CHARS", "escaped", "evidence_line", "listing", "offending_values", "quoted"]
+__all__ = ["MASK", "MAX_QUOTED_CHARS", "escaped", "evidence_line", "listing", "offending_values", "quoted", "quoted_leaves"]
 
 MAX_QUOTED_CHARS = 80
 MASK = "[secret]"
@@ -54,6 +54,11 @@ def quoted(value: Any, *, place: str = "", text: str = "", start: int = 0, max_c
         return whole
     shown = _SECRET.sub(_masked, without_secrets(whole[: max_chars + _CONTEXT_CHARS]))
     return f'"{_escaped(shown[:max_chars])}"' + "..." * (len(shown) > max_chars)
+
+
+def quoted_leaves(value: Any, places: Container[str]) -> dict[str, str]:
+    """Return the quoted scalar at each of these places in `value`. A place that holds None or a container is left out."""
+    return {place: quoted(leaf, place=place) for place, leaf in leaves(value) if place in places and leaf is not None}
 
 
 def escaped(place: str) -> str:

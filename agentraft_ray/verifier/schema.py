@@ -23,7 +23,7 @@ from agentraft_ray.values.fitting import Fitting, is_multiple
 from agentraft_ray.values.instances import IS_MISSING, Misfit, is_data_class
 from agentraft_ray.verifier.base import Verifier, VerifyInput, is_empty, nonblocking, settable
 from agentraft_ray.verifier.content import data_of, leaves, plain
-from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted
+from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted, quoted_leaves
 
 __all__ = ["SchemaVerifier"]
 
@@ -255,8 +255,7 @@ def _python_type(kind: Any) -> Callable[[Any], list[_Flaw]]:
         try:
             fitting.fit(data, kind)
         except Misfit as misfit:
-            places = {place.lstrip(".") for place, _ in misfit.flaws}
-            values = {place: quoted(leaf, place=place) for place, leaf in leaves(data) if place in places and leaf is not None}
+            values = quoted_leaves(data, {place.lstrip(".") for place, _ in misfit.flaws})
             return [_Flaw(place.lstrip("."), what, what == IS_MISSING, values.get(place.lstrip("."), "")) for place, what in misfit.flaws]
         return []
 

@@ -110,3 +110,26 @@ async def test_result_names_the_value_and_log_lines_do_not(fn: Any, on_undecided
     assert value in f"{result.error} {result.waiting_for}"
     assert "reply" in caplog.text
     assert value not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "output", "flaw"),
+    [
+        (int, "fifteen", 'expected int, got str: "fifteen"'),
+        (dict[str, list[float]], {"totals": [1.0, "fifteen"]}, 'totals[1]: expected float, got str: "fifteen"'),
+        (dict[str, int], {"password": "fifteen"}, f"password: expected int, got str: {MASK}"),
+        (dict[str, int], {"a\nb": ["fifteen"]}, "a\\nb: expected int, got list"),
+    ],
+)
+async def test_declared_type_names_the_value(kind: Any, output: Any, flaw: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "agentraft_ray")
+    hints: list[str | None] = []
+
+    async def reply(ctx: StepContext) -> Any:
+        hints.append(ctx.hint)
+        return output
+
+    reply.__annotations__["return"] = kind
+    await wrap(Pipeline([reply]), verifier=RulesVerifier(), store="memory").run(Task("Reply"))
+    assert str(hints[1]).endswith(f"declares. {flaw}.")
+    assert "fifteen" not in caplog.text
