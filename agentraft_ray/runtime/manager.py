@@ -808,8 +808,9 @@ class RunManager(Generic[P]):
         """Check and report new waits in batches. One read per run would delay commands behind thousands of reads."""
         while self._unreported:
             batch = {run: self._unreported.pop(run) for run in list(itertools.islice(self._unreported, _CHUNK))}
-            inboxes = await self.store.inboxes([run.run_id for run in batch if run.followers])
+            inboxes: dict[str, list[Command]] = {}
             with contextlib.suppress(StoreError):
+                inboxes = await self.store.inboxes([run.run_id for run in batch if run.followers])
                 await self._check_owners(run.run_id for run, checks_owner in batch.items() if checks_owner)
             for run in batch:
                 if not run.is_gone and run.announced_waits is not None and run not in self._unreported:

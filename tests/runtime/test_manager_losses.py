@@ -13,6 +13,7 @@ from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, RulesVerifi
 from agentraft_ray.api import pipeline_factory
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
+from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.runtime.executor import LocalExecutor
 from agentraft_ray.runtime.lease import Owner
@@ -129,3 +130,12 @@ async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(servic
     service.manager.restart("r")
     await until(lambda: not service.manager.held or service.executions > 1)
     assert service.executions == 1
+
+
+async def test_wait_is_reported_when_the_inboxes_cannot_be_read(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(run_ids: object) -> None:
+        raise StoreUnavailable("the store does not answer", url="")
+
+    monkeypatch.setattr(service.store, "inboxes", fail)
+    await service.wait_for_approval()
+    assert service.manager.runs["r"].is_reported

@@ -82,6 +82,13 @@ class Operators:
                 self._failed.discard(log.run)
             node.submit(RunRequest(log.run, None, restart=True))
 
+    def _needs_resuming(self, log: LogModel) -> bool:
+        """Return True if a run waits for an operator, or its owner has reported that it has stopped trying an unavailable service."""
+        runs = [run for node in self.world.nodes if node.is_up and (run := node.manager.runs.get(log.run)) is not None]
+        has_given_up = any(run.is_reported and run.machine.wake_at is None for run in runs)
+        waits = log.parked or ()
+        return needs_operator(waits) or (has_given_up and any(wait.kind == "outage" for wait in waits))
+
     def _any_node(self) -> Node | None:
         nodes = [node for node in self.world.nodes if node.is_serving and not node.is_paused]
         return self.world.rng.choice(nodes) if nodes else None
@@ -123,7 +130,7 @@ class Operators:
         for wait in log.parked or ():
             if wait.kind == "approval" and wait.detail.endswith(" before it runs") and ": " not in wait.detail:  # not a child's
                 self._decide(log, log.step_named(wait.detail.removesuffix(" before it runs")), b"")
-        if log.run in self._failed or (log.parked is not None and (needs_operator(log.parked) or world.chance("parked_run_moved"))):
+        if log.run in self._failed or (log.parked is not None and (self._needs_resuming(log) or world.chance("parked_run_moved"))):
             self._resume(log)
 
     def _is_due(self, log: LogModel, step: int, subject: bytes) -> bool:

@@ -20,7 +20,7 @@ from tests.simulator.mutants import BUGS
 from tests.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
-SMOKE_SEEDS = (*range(200), 519, 1599, 1851, 2019)  # the last seeds reject and roll back steps that have effects
+SMOKE_SEEDS = (*range(200), 211, 243, 519, 1187, 1599, 2019)  # the last seeds add rare events with effects and questions
 QUICK_BUGS = ("act_before_persist", "no_owner_check", "commit_without_certificate", "finished_twice", "budget_starts_anew")
 
 
