@@ -75,11 +75,12 @@ class Comparison(msgspec.Struct, frozen=True):
 
 
 def pairs_by_turns(
-    checkouts: tuple[Checkout, Checkout], module: str, request: msgspec.Struct, answer: type[T], repetitions: int
+    checkouts: tuple[Checkout, Checkout], module: str | Path, request: msgspec.Struct, answer: type[T], repetitions: int
 ) -> list[tuple[T, T]]:
     """Start `module` once in each checkout, and let them measure alternately; which one begins changes from pair to pair.
 
     The module takes `request` as JSON in its only argument and answers as `serve_turns` does. Raises RuntimeError when one ends early.
+    Pass the path of a file to run that same file against both versions, including one that does not contain it.
     """
     with ExitStack() as stack:
         sides = []
@@ -121,8 +122,8 @@ def comparison_lines(here: Checkout, there: Checkout, found: Sequence[Comparison
 
 
 @contextmanager
-def _side(checkout: Checkout, module: str, request: msgspec.Struct) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", module, msgspec.json.encode(request).decode()]
+def _side(checkout: Checkout, module: str | Path, request: msgspec.Struct) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, *(["-m", module] if isinstance(module, str) else [str(module)]), msgspec.json.encode(request).decode()]
     environment = {**os.environ, "PYTHONPATH": str(checkout.path)}
     with subprocess.Popen(  # noqa: S603 - our own arguments, no shell
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment, cwd=checkout.path

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from benchmarks.by_turns import Checkout, pairs_by_turns
 from benchmarks.figures_file import write_figures
-from benchmarks.idle.probe import RAY, IdleSample, Request, idle_cluster, measure
+from benchmarks.idle.probe import BASELINE, RAY, IdleSample, Request, idle_cluster, measure
 from benchmarks.terminal import table
 
 __all__ = ["main", "report"]
@@ -34,10 +34,10 @@ def _measure_here(repetitions: int, seconds: float) -> dict[str, list[IdleSample
         return {"A": [measure(meter, seconds) for _ in range(repetitions)]}
 
 
-def _measure_both(other: Path, repetitions: int, seconds: float) -> dict[str, list[IdleSample]]:
+def _measure_both(other: str, repetitions: int, seconds: float) -> dict[str, list[IdleSample]]:
     with Checkout.opened() as here, Checkout.opened(other) as there:
         print(f"A = {here.name}\nB = {there.name}", flush=True)
-        pairs = pairs_by_turns((here, there), "benchmarks.idle.probe", Request(seconds), IdleSample, repetitions)
+        pairs = pairs_by_turns((here, there), Path(__file__).with_name("probe.py"), Request(seconds), IdleSample, repetitions)
     return {"A": [pair[0] for pair in pairs], "B": [pair[1] for pair in pairs]}
 
 
@@ -54,8 +54,8 @@ def report(samples: dict[str, list[IdleSample]]) -> str:
 
 def _per_minute(samples: Sequence[IdleSample]) -> dict[str, float]:
     totals = {kind: sum(sample.cpu_s[kind] for sample in samples) for kind in samples[0].cpu_s}
-    ray = totals.pop(RAY)
-    totals |= {"our processes in total": sum(sample.own_cpu_s for sample in samples), RAY: ray}
+    others = {kind: totals.pop(kind) for kind in (BASELINE, RAY)}
+    totals |= {"our processes in total": sum(sample.own_cpu_s for sample in samples), **others}
     minutes = sum(sample.seconds for sample in samples) / 60
     return {kind: used / minutes for kind, used in totals.items()}
 
@@ -68,6 +68,6 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--quick", action="store_true", help="measure once, for 5 seconds")
     parser.add_argument("--repetitions", type=int, default=3, help="number of measurements (default 3)")
     parser.add_argument("--seconds", type=float, default=20.0, help="length of one measurement (default 20)")
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with another checkout; both clusters run side by side")
+    parser.add_argument("--against", metavar="VERSION", help="compare with another checkout or commit; both clusters run side by side")
     parser.add_argument("--json", metavar="FILE", help="write the samples to FILE instead of printing them on the last line")
     return parser

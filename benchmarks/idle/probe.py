@@ -1,4 +1,4 @@
-"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per checkout, as a module."""
+"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per version, as a script."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import msgspec
+import ray
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
@@ -19,9 +21,10 @@ from agentraft_ray.cluster import Cluster
 from benchmarks.by_turns import serve_turns
 from benchmarks.processes import CpuMeter
 
-__all__ = ["RAY", "IdleSample", "Request", "idle_cluster", "measure"]
+__all__ = ["BASELINE", "RAY", "IdleSample", "Request", "idle_cluster", "measure"]
 
 RAY = "rest of Ray"
+BASELINE = "one empty Ray actor"
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -39,7 +42,14 @@ class IdleSample(msgspec.Struct, frozen=True):
     @property
     def own_cpu_s(self) -> float:
         """The CPU seconds of the actors, the driver and the embedded store."""
-        return sum(used for kind, used in self.cpu_s.items() if kind != RAY)
+        return sum(used for kind, used in self.cpu_s.items() if kind not in {BASELINE, RAY})
+
+
+class _EmptyActor:
+    """An actor without any work. Its CPU time is the least that one of our actors could use."""
+
+    async def pid(self) -> int:
+        return os.getpid()
 
 
 async def _greet(ctx: StepContext) -> str:
@@ -58,7 +68,9 @@ def idle_cluster() -> Iterator[CpuMeter]:
             pids.setdefault(f"{name.split('/')[1]} actors", []).append(int(stats["pid"]))
         server = EmbeddedServer(Path(work)).pid
         assert server is not None
-        yield CpuMeter(pids | {"embedded store": [server], "driver": [os.getpid()]}, ray_worker=pids["coordinator actors"][0])
+        empty: Any = ray.remote(_EmptyActor).options(num_cpus=0).remote()
+        pids |= {"embedded store": [server], "driver": [os.getpid()], BASELINE: [ray.get(empty.pid.remote())]}
+        yield CpuMeter(pids, ray_worker=pids["coordinator actors"][0])
 
 
 def measure(meter: CpuMeter, seconds: float) -> IdleSample:
