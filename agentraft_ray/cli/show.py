@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shlex
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -12,11 +13,12 @@ import click
 import msgspec
 
 from agentraft_ray.cli.options import client_of, json_option, store_options
-from agentraft_ray.cli.output import Printer, ago, as_json, clean, count, describe_action, describe_block
+from agentraft_ray.cli.output import Printer, ago, as_json, clean, count, describe_action, describe_block, echo
+from agentraft_ray.cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray.protocol.records import abbreviated, in_words
 
 if TYPE_CHECKING:
-    from agentraft_ray.client import Client, EntryView, OutputView, RunSummary, RunView, VerdictView, WaitView
+    from agentraft_ray.client import Client, EntryView, OutputView, RunSummary, RunView, Transcript, VerdictView, WaitView
     from agentraft_ray.cluster.settings import ClusterSettings
     from agentraft_ray.events import Event
 
@@ -24,6 +26,7 @@ __all__ = ["event_line", "ls", "show", "tail"]
 
 _STATUSES = ("running", "waiting", "succeeded", "failed", "cancelled")
 _PAGE = 500
+_MAX_TRANSCRIPTS = 50
 _MARKS = {
     "run_start": "▶",
     "run_claimed": "▶",
@@ -101,43 +104,122 @@ def ls(
 
 @click.command()
 @click.argument("run_id")
-@click.option("--log/--no-log", default=True, help="Show the log, one line a record.")
-@click.option("--outputs", is_flag=True, help="Show the outputs of the steps, and the rejected ones that were kept.")
+@click.option("--log/--no-log", default=None, help="Show the log, one record per line. This is the default without --transcript.")
+@click.option("--outputs", is_flag=True, help="Show the outputs of the steps, including rejected outputs that were kept.")
+@click.option("--transcript", is_flag=True, help="Show the prompts, responses and tool calls of each step's latest attempt.")
+@click.option("--step", help="Show the transcript of this step only.")
+@click.option("--attempt", type=click.IntRange(0), help="Show the transcript of this attempt, starting at 0. Requires --step.")
+@click.option("--full", is_flag=True, help="Do not shorten long values.")
 @json_option
 @store_options
-def show(run_id: str, log: bool, outputs: bool, printer: Printer, place: ClusterSettings) -> None:
-    """Show one run: its state, its steps with their verdicts, and its log.
+def show(
+    run_id: str,
+    log: bool | None,
+    outputs: bool,
+    transcript: bool,
+    step: str | None,
+    attempt: int | None,
+    full: bool,
+    printer: Printer,
+    place: ClusterSettings,
+) -> None:
+    """Show one run: its status, input, output, effects, steps and log, or the transcript of its calls.
 
     \b
     Examples:
       agentraft show memo-17
       agentraft show memo-17 --outputs --no-log
+      agentraft show memo-17 --transcript
+      agentraft show memo-17 --step draft --attempt 0 --full
       agentraft show memo-17 --json | jq .waits
     """
+    if attempt is not None and step is None:
+        raise click.UsageError("--attempt requires --step.")
+    transcript = transcript or step is not None
 
-    async def read() -> tuple[RunView, bool, list[EntryView], dict[str, OutputView], list[OutputView]]:
+    async def read() -> _Report:
         async with client_of(place) as client:
-            view = await client.view(run_id, steps_count=_PAGE)
-            is_decided = bool(view.waits and not view.parent and await client.store.inbox(run_id))
-            entries = await _entries(client, run_id) if log else []
-            if not outputs:
-                return view, is_decided, entries, {}, []
-            judged = {wait.step for wait in view.waits if wait.about == "output"}
-            made = [step.name for step in view.steps_shown if step.status == "committed" or step.name in judged]
-            return view, is_decided, entries, {name: await client.output(run_id, name) for name in made}, await client.rejected(run_id)
+            report = await _read_report(client, run_id, log=not transcript if log is None else log, outputs=outputs)
+            if transcript:
+                report.transcripts = await _read_transcripts(client, report.view, step, attempt)
+            return report
 
-    view, is_decided, entries, made, rejected = asyncio.run(read())
-    if printer.as_json:
-        document = msgspec.to_builtins(view) | {"log": entries}
-        printer.document(document | ({"outputs": made, "rejected": rejected} if outputs else {}))
+    report = asyncio.run(read())
+    if not printer.as_json:
+        _print_report(printer, report, full=full)
         return
-    _print_view(printer, view, is_decided=is_decided)
-    for output in (*made.values(), *rejected):
-        _print_output(printer, run_id, output)
+    document = msgspec.to_builtins(report.view) | {"output": report.output, "log": report.entries}
+    if outputs:
+        document |= {"outputs": report.outputs, "rejected": report.rejected}
+    if report.transcripts is not None:
+        document["transcripts"] = [msgspec.to_builtins(one) | {"output": output} for one, output in report.transcripts]
+    printer.document(document)
+
+
+@dataclass
+class _Report:
+    """The data that `show` prints. `is_decided` is True if a decision is waiting in the run's inbox."""
+
+    view: RunView
+    is_decided: bool
+    inputs: Any = None
+    output: OutputView | None = None
+    entries: list[EntryView] = field(default_factory=list)
+    outputs: dict[str, OutputView] = field(default_factory=dict)
+    rejected: list[OutputView] = field(default_factory=list)
+    transcripts: list[tuple[Transcript, OutputView | None]] | None = None
+
+
+async def _read_report(client: Client, run_id: str, *, log: bool, outputs: bool) -> _Report:
+    view = await client.view(run_id, steps_count=_PAGE)
+    report = _Report(view, bool(view.waits and not view.parent and await client.store.inbox(run_id)))
+    report.inputs = (await client.output(run_id, position=0)).text if view.inputs is None else view.inputs
+    report.output = await _output_at(client, run_id, view.output_position)
     if log:
+        report.entries = await _entries(client, run_id)
+    if outputs:
+        proposed = {wait.step for wait in view.waits if wait.about == "output"}
+        names = [step.name for step in view.steps_shown if step.status == "committed" or step.name in proposed]
+        report.outputs = {name: await client.output(run_id, name) for name in names}
+        report.rejected = await client.rejected(run_id)
+    return report
+
+
+async def _read_transcripts(
+    client: Client, view: RunView, step: str | None, attempt: int | None
+) -> list[tuple[Transcript, OutputView | None]]:
+    names = [step] if step is not None else [one.name for one in view.steps_shown if one.attempts]
+    if len(names) > _MAX_TRANSCRIPTS:  # each one reads the whole log
+        raise click.UsageError(
+            f"--transcript shows at most {_MAX_TRANSCRIPTS} steps, but this run has started more. Choose one with --step."
+        )
+    transcripts = [await client.transcript(view.run_id, name, attempt) for name in names]
+    return [(one, await _output_at(client, view.run_id, one.output_position)) for one in transcripts]
+
+
+async def _output_at(client: Client, run_id: str, position: int | None) -> OutputView | None:
+    return None if position is None else await client.output(run_id, position=position)
+
+
+def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
+    view = report.view
+    _print_summary(printer, view, is_decided=report.is_decided)
+    if report.inputs:
+        print_value(printer, "input", report.inputs, full=full)
+    if report.output is not None:
+        print_value(printer, "output", report.output.text, full=full)
+    _print_actions(printer, view)
+    _print_steps(printer, view)
+    for output in (*report.outputs.values(), *report.rejected):
+        _print_output(printer, view.run_id, output)
+    for transcript, shown in report.transcripts or ():
+        print_transcript(printer, transcript, shown, full=full)
+    if report.entries:
         printer.line()
-        for entry in entries:
-            printer.line(_entry_line(entry))
+    for entry in report.entries:
+        printer.line(_entry_line(entry))
+    if report.transcripts is None and any(step.calls for step in view.steps_shown):
+        printer.line(f"\nTo see prompts, responses and tool calls: agentraft show {view.run_id} --transcript")
 
 
 @click.command()
@@ -240,9 +322,9 @@ def _print_actions(printer: Printer, view: RunView) -> None:
         printer.line(f"          and {view.blocked_total - len(view.blocked):,} more blocked calls")
 
 
-def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
+def _print_summary(printer: Printer, view: RunView, *, is_decided: bool) -> None:
     printer.line(f"{view.run_id}  {view.status}  {view.pipeline}  {view.committed}/{view.steps} steps")
-    printer.line(f"goal      {view.goal}")
+    printer.line(f"goal      {view.goal}".replace("\n", "\n          | "))
     printer.line(f"started   {_date(view.started_at)}, last record {ago(view.updated_at)} ago")
     spent = f"{view.cost.tokens:,} tokens, " + ("unknown price" if view.cost.usd is None else f"${view.cost.usd:.4f}")
     used = f"{count(view.attempts, 'attempt')}, {count(view.rollbacks, 'rollback')}, {spent}, {view.cost.seconds:.1f} s of work"
@@ -257,20 +339,22 @@ def _print_view(printer: Printer, view: RunView, *, is_decided: bool) -> None:
     if is_decided:
         printer.line(f"decided   already; to resume: agentraft resume {view.run_id}")
     if view.error:
-        printer.line(f"error     {view.error}")
-    _print_actions(printer, view)
+        printer.line(f"error     {view.error}".replace("\n", "\n          | "))
+
+
+def _print_steps(printer: Printer, view: RunView) -> None:
     printer.line()
     rows = []
     for step in view.steps_shown:
         verdict = step.verdict
         said = "" if verdict is None else verdict.kind if verdict.kind != "reject" else verdict.error_type
         rows.append((step.name, step.status, step.attempts, said, verdict.verifier if verdict else "", f"{step.cost.seconds * 1e3:,.0f}"))
-    printer.table(("step", "status", "attempts", "verdict", "by", "ms"), rows)
+    printer.table(("step", "status", "attempts", "verdict", "verifier", "ms"), rows)
     for step in view.steps_shown:
         if step.traceback:
             printer.line(f"\n--- {step.name}: where the last attempt failed\n{step.traceback}")
     if view.steps > len(view.steps_shown):
-        printer.note(f"the first {len(view.steps_shown):,} of {view.steps:,} steps")
+        printer.note(f"Showing the first {len(view.steps_shown):,} of {view.steps:,} steps.")
 
 
 def _print_waits(printer: Printer, view: RunView) -> None:
@@ -280,7 +364,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         reasons = [abbreviated(one) if one.startswith("answer:") else one for one in view.waiting_for]  # questions follow in full
         printer.line(f"waits for {in_words(reasons)}{since}".replace("\n", " "))
     if view.status == "running" and not view.owner_alive:
-        printer.line("owner     none now; a server or cluster that serves its pipeline resumes it")
+        printer.line("owner     none; a server or cluster that serves this pipeline will resume the run")
     waits = (*view.waits, *view.child_waits)
     if not waits and not view.parent and view.status in ("running", "waiting") and not view.owner_alive:
         printer.line(f"          agentraft resume {view.run_id}")
@@ -327,7 +411,7 @@ def _print_output(printer: Printer, run_id: str, output: OutputView) -> None:
     attempt = f", attempt {output.attempt}" if output.state == "rejected" else ""
     kind = "text" if output.is_text else "data"
     printer.line(f"\n--- {output.step} ({output.state}{attempt}, {kind} of {output.size_bytes:,} bytes){said}")
-    printer.line(output.text)
+    echo(highlighted(output))
     if output.state == "proposed":
         printer.line(f"--- to approve exactly this: agentraft approve {run_id} {output.step} --digest {output.digest}")
 

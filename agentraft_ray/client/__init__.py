@@ -5,6 +5,7 @@ from agentraft_ray.client.change_feed import Change, FeedUpdate
 from agentraft_ray.client.client import Client
 from agentraft_ray.client.scoreboard import VerifierScore
 from agentraft_ray.client.summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
+from agentraft_ray.client.transcripts import CallView, Transcript
 from agentraft_ray.client.views import (
     ActionView,
     CostView,
@@ -25,6 +26,7 @@ __all__ = [
     "STATUSES",
     "ActionView",
     "AuditReport",
+    "CallView",
     "Change",
     "Client",
     "CostView",
@@ -38,6 +40,7 @@ __all__ = [
     "RunView",
     "StepView",
     "Timeline",
+    "Transcript",
     "VerdictView",
     "VerifierScore",
     "WaitView",

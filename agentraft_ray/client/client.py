@@ -23,6 +23,7 @@ from agentraft_ray.client.scoreboard import StoreScores
 from agentraft_ray.client.subscriptions import ENDORSE, FoldCache, RunFold, follow, refuse_absent
 from agentraft_ray.client.summaries import RunFilter, Summaries, list_page
 from agentraft_ray.client.traces import trace_of_attempt
+from agentraft_ray.client.transcripts import Transcript, transcript
 from agentraft_ray.client.views import (
     CHILD_RUNS_SHOWN_MAX,
     STEPS_SHOWN_MAX,
@@ -73,7 +74,7 @@ from agentraft_ray.runtime.observers import logged_events
 from agentraft_ray.runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray.runtime.recovery import changed_pipeline, refuse_unreadable
 from agentraft_ray.runtime.run_log import RunLogs, is_partial
-from agentraft_ray.runtime.traces import CallReader
+from agentraft_ray.runtime.traces import ActionCache, CallReader
 from agentraft_ray.trace import TracedCall
 
 __all__ = ["Client"]
@@ -99,6 +100,7 @@ class Client:
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
         self._summaries = Summaries(self.logs)
+        self._actions = ActionCache()
         self._folds = FoldCache(self.logs, _FOLDS_MAX)
 
     async def close(self) -> None:
@@ -165,7 +167,7 @@ class Client:
         meta = await refuse_absent(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
         fold = await self._current(run_id)
-        actions = await CallReader(self.store, self.logs.cipher, run_id).actions(fold.state)
+        actions = await CallReader(self.store, self.logs.cipher, run_id).actions(fold.state, self._actions)
         view = run_view(fold, meta, actions, owner_alive=owner_alive, steps_from=steps_from, steps_count=steps_count)
         return replace(view, child_waits=await self._child_waits(fold.state))
 
@@ -229,6 +231,27 @@ class Client:
         """
         await refuse_absent(self.logs, check_run_id(run_id))
         return await trace_of_attempt(self.logs, run_id, _index_of((await self._current(run_id)).state, step), attempt)
+
+    async def transcript(
+        self, run_id: str, step: str, attempt: int | None = None, *, start: int = 0, count: int | None = None, max_chars: int | None = None
+    ) -> Transcript:
+        """Return the trace of one attempt as JSON data, with the verdicts of guards and the attempt's outcome.
+
+        Args:
+            run_id: The run.
+            step: The name of the step.
+            attempt: See `trace`.
+            start: The index of the first call to return.
+            count: The maximum number of calls, or None for all.
+            max_chars: The length to which the arguments and the result of each call are shortened, or None for no limit.
+
+        Raises:
+            AgentRaftError: The run has no such step or attempt.
+            LogCorrupted: A record or blob is missing or damaged.
+        """
+        await refuse_absent(self.logs, check_run_id(run_id))
+        index = _index_of((await self._current(run_id)).state, step)
+        return await transcript(self.logs, run_id, index, attempt, start=start, count=count, max_chars=max_chars)
 
     async def rejected(self, run_id: str) -> list[OutputView]:
         """The rejected outputs of a run that were kept (`wrap(keep_rejected=True)`), each with its verdict: the last 100, oldest first."""

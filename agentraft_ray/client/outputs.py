@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 import struct
 from collections import deque
 from collections.abc import Iterable, Iterator
@@ -31,6 +32,7 @@ from agentraft_ray.protocol.records import (
 )
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.run_log import RunLogs
+from agentraft_ray.verifier.quoting import MAX_QUOTED_CHARS, offending_values
 from agentraft_ray.verifier.untrusted_text import written_out
 
 __all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]
@@ -176,6 +178,7 @@ ALL: tuple[int, int | None] = (0, None)
 
 _VALUE_BYTES_MAX = 256 * 1024
 _REJECTED_MAX = 100
+_MAX_HIGHLIGHTS = 200
 
 
 async def output_now(logs: RunLogs, state: RunState, step: int, part: tuple[int, int | None] = ALL) -> OutputView:
@@ -279,4 +282,24 @@ async def _output_view(
         position=position,
         attempt=0 if certificate is None else certificate.attempt,
         verdict=None if certificate is None else verdict_view(certificate),
+        highlights=_highlights(found, certificate),
     )
+
+
+def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of a text that hold the offending values of a verdict."""
+    if certificate is None or certificate.passed or certificate.remarks is None:
+        return ()
+    values = sorted(offending_values(certificate.remarks.evidence), key=len, reverse=True)
+    patterns = [_pattern(value, is_quoted=not shown.is_text) for value in values if value.strip()]
+    matches = re.finditer("|".join(patterns), shown.text) if patterns else ()
+    return tuple(match.span() for match in itertools.islice(matches, _MAX_HIGHLIGHTS))
+
+
+def _pattern(value: str, *, is_quoted: bool) -> str:
+    """Return a regular expression for a value as a whole word or number, so that "5" matches neither "150" nor "5.2"."""
+    words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
+    before = r"(?<!\d)(?<!\d[.,])" if value[0].isdigit() else r"(?<![A-Za-z])" if value[0].isalpha() else ""
+    after = r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
+    space = r'(?:\s|\\n"\n *"|\\t)+' if is_quoted else r"\s+"
+    return before + space.join(map(re.escape, words)) + ("" if len(value) >= MAX_QUOTED_CHARS else after)  # a long value was cut

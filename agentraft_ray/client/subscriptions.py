@@ -10,7 +10,7 @@ from typing import NamedTuple
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
 from agentraft_ray.events import Event
-from agentraft_ray.protocol.records import Certificate, CommandTaken, Record, RolledBack, StepCommitted, decode_record
+from agentraft_ray.protocol.records import CallRecorded, Certificate, CommandTaken, Record, RolledBack, StepCommitted, decode_record
 from agentraft_ray.protocol.state import RunState
 from agentraft_ray.runtime.log_watcher import LogWatcher
 from agentraft_ray.runtime.observers import events_behind, place_of, rewound_before
@@ -50,6 +50,7 @@ class RunFold:
         self.state = RunState(run_id)
         self.commits: dict[int, CurrentCommit] = {}
         self.endorsed: defaultdict[tuple[int, int, bytes], set[str]] = defaultdict(set)  # step, lineage, output -> who would approve it
+        self.calling: dict[int, int] = {}  # step -> its latest attempt that recorded a call, until the step commits
         self.updated_at = 0.0
         self._logs = logs
         self._last = b""
@@ -86,6 +87,10 @@ class RunFold:
         state.apply(record, stored)
         self._last = stored
         self.updated_at = getattr(record, "at", self.updated_at)
+        if type(record) is CallRecorded:
+            self.calling[record.step] = max(record.attempt, self.calling.get(record.step, 0))
+        elif type(record) is StepCommitted:
+            self.calling.pop(record.certificate.step, None)
         if type(record) is StepCommitted and state.plan.size <= _COMMITS_MAX:
             self.commits[record.certificate.step] = CurrentCommit(record.certificate, record.cost, record.at)
         elif type(record) is RolledBack:

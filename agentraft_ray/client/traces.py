@@ -10,26 +10,32 @@ from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["trace_of_attempt"]
+__all__ = ["Attempts", "read_attempts", "trace_of_attempt"]
 
 
 async def trace_of_attempt(logs: RunLogs, run_id: str, step: int, attempt: int | None) -> tuple[TracedCall, ...]:
     """See `Client.trace`."""
-    attempts, state = _Attempts(step), RunState(run_id)
+    attempts = Attempts(step)
+    _, attempt = await read_attempts(logs, run_id, attempts, attempt)
+    return await CallReader(logs.store, logs.cipher, run_id).trace(attempts.positions(attempt))
+
+
+async def read_attempts(logs: RunLogs, run_id: str, attempts: Attempts, attempt: int | None) -> tuple[RunState, int]:
+    """Replay a log into `attempts`. Return the run's state and the number of the attempt, which defaults to the latest."""
+    state = RunState(run_id)
     async for state, _ in logs.replay(run_id, attempts.note):  # noqa: B007 - the last state is used below
         pass
-    current = state.history(step).attempt
+    current = state.history(attempts.step).attempt
     attempts.capture(state)
     if attempt is None:
-        attempt = current if attempts.has_started(state) or not current else max(attempts.started, default=current)
+        attempt = attempts.latest(state)
     if not 0 <= attempt <= current:
-        name = state.plan.name(step)
+        name = state.plan.name(attempts.step)
         raise AgentRaftError(f"run {run_id}: the attempt of step {name!r} must be 0 to {current}, got {attempt}", run_id=run_id, step=name)
-    trace = attempts.traces.get(attempt, Trace())
-    return await CallReader(logs.store, logs.cipher, run_id).trace(trace.positions)
+    return state, attempt
 
 
-class _Attempts:
+class Attempts:
     """Captures the trace of each attempt at one step just before a record discards calls.
 
     Attributes:
@@ -40,12 +46,12 @@ class _Attempts:
     def __init__(self, step: int) -> None:
         self.traces: dict[int, Trace] = {}
         self.started: set[int] = set()
-        self._step = step
+        self.step = step
         self._has_forgotten = False  # the previous record discarded calls, as happens just before `AttemptFailed`
 
     def note(self, state: RunState, record: Record) -> None:
         """Process a record. `state` is the state before it."""
-        step = self._step
+        step = self.step
         match record:
             case CallRecorded() if record.step == step:
                 self.started.add(record.attempt)
@@ -63,11 +69,20 @@ class _Attempts:
                 self.capture(state)
         self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
 
+    def latest(self, state: RunState) -> int:
+        """Return the number of the latest attempt that has left a record, or of the current attempt if none has."""
+        current = state.history(self.step).attempt
+        return current if self.has_started(state) or not current else max(self.started, default=current)
+
+    def positions(self, attempt: int) -> tuple[int, ...]:
+        """Return the log positions of an attempt's trace."""
+        return self.traces.get(attempt, Trace()).positions
+
     def has_started(self, state: RunState) -> bool:
         """Return True if the step's current attempt has left a record."""
-        return state.is_committed(self._step) or self._step in state.proposed or state.history(self._step).attempt in self.started
+        return state.is_committed(self.step) or self.step in state.proposed or state.history(self.step).attempt in self.started
 
     def capture(self, state: RunState, sample: int | None = None) -> None:
         """Store the trace of the current attempt. A vote that has no winner includes the calls of all samples."""
-        proposal = state.proposed.get(self._step)
-        self.traces[state.history(self._step).attempt] = state.trace_of(self._step, sample if proposal is None else proposal.sample)
+        proposal = state.proposed.get(self.step)
+        self.traces[state.history(self.step).attempt] = state.trace_of(self.step, sample if proposal is None else proposal.sample)

@@ -139,7 +139,7 @@ class StepView:
     """The state of one step. `attempts` = made so far; `position` = where its commit is in the log, -1 for none.
 
     `error` = why the last attempt of a step that is not committed failed, with file and line where it raised; `traceback` is that of
-    what it raised, cut to a bounded length.
+    what it raised, cut to a bounded length. `calls` is the length of the trace of the step's commit, or else of its open attempt.
     """
 
     index: int
@@ -153,6 +153,7 @@ class StepView:
     committed_at: float = 0.0
     error: str = ""
     traceback: str = ""
+    calls: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -217,7 +218,8 @@ class RunView(RunSummary):
     to show. `owner_alive` = the run has a coordinator with a live lease. `waits_since` = seconds since the epoch, 0 for one that does not
     wait. `parent` is the id of the run that started this one. `child_waits` are the decisions that waiting child runs need, for at most
     `CHILD_RUNS_SHOWN_MAX` of them at a time. `effects` holds the latest `MAX_SHOWN_ACTIONS` of the `effects_total` effects of the run
-    and its child runs, and `blocked` the latest of their `blocked_total` blocked calls.
+    and its child runs, and `blocked` the latest of their `blocked_total` blocked calls. `output_position` is the `position` at which
+    `Client.output` returns the output of a run that has succeeded.
     """
 
     inputs: Any = None
@@ -241,6 +243,7 @@ class RunView(RunSummary):
     effects_total: int = 0
     blocked: tuple[BlockedView, ...] = ()
     blocked_total: int = 0
+    output_position: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -276,6 +279,7 @@ class OutputView:
 
     `text` is for people who decide: all of it and nothing that hides, or a part (see `client.outputs`); `next` = where the next one begins.
     `value` is for programs, as JSON has it; None for a large one, whose `is_shown` is False.
+    `highlights` are the ranges of `text`, in code points, that the verdict names as offending.
     """
 
     step: str
@@ -290,6 +294,7 @@ class OutputView:
     position: int = -1
     attempt: int = 0
     verdict: VerdictView | None = None
+    highlights: tuple[tuple[int, int], ...] = ()
 
 
 def cost_view(cost: Cost) -> CostView:
@@ -330,6 +335,7 @@ def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_a
     waits = waits_of(state)
     waiting = frozenset(wait.step for wait in waits)
     last = min(steps_from + steps_count, state.plan.size)
+    finished_attempts = state.committed + len(state.proposed) + sum(history.made for history in state.histories.values())
     return RunView(
         run_id=state.run_id,
         pipeline=state.plan.spec.name,
@@ -349,7 +355,7 @@ def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_a
         epoch=state.token.epoch,
         owner=state.token.owner,
         owner_alive=owner_alive,
-        attempts=state.committed + len(state.proposed) + sum(history.made for history in state.histories.values()),
+        attempts=finished_attempts + sum(_has_open_attempt(fold, step) for step in fold.calling),
         rollbacks=standing.rollbacks,
         cost=cost_view(state.cost),
         charged=cost_view(state.charged),
@@ -364,6 +370,7 @@ def run_view(fold: RunFold, meta: RunMeta, actions: Sequence[Action], *, owner_a
         effects_total=len(standing.effects),
         blocked=tuple(map(_blocked_view, standing.blocked[-MAX_SHOWN_ACTIONS:])),
         blocked_total=len(standing.blocked),
+        output_position=state.position(state.plan.size - 1) if standing.success else None,
     )
 
 
@@ -457,7 +464,7 @@ def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int
         index=step,
         name=state.plan.name(step),
         status=status,
-        attempts=history.made + is_committed + (proposal is not None),
+        attempts=history.made + is_committed + (proposal is not None) + _has_open_attempt(fold, step),
         lineage=history.lineage,
         verdict=verdict,
         cost=CostView() if commit is None else cost_view(commit.cost),
@@ -465,7 +472,14 @@ def _step(fold: RunFold, standing: RunResult, waiting: frozenset[str], step: int
         committed_at=commit.at if commit is not None else 0.0,
         error="" if is_committed else last_error(history),
         traceback=history.traceback,
+        calls=len(state.trace_of(step, None).positions),
     )
+
+
+def _has_open_attempt(fold: RunFold, step: int) -> bool:
+    """Return True if the step's current attempt has recorded a call or question, and has no output yet."""
+    state = fold.state
+    return fold.calling.get(step) == state.history(step).attempt and step in state.ready and step not in state.proposed
 
 
 def _nodes(state: RunState, standing: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
@@ -540,9 +554,9 @@ def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
 
 def _proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:
     certificate = record.certificate
-    waits_for = "a verifier" if certificate is None else "a person"
+    waits_for = "a verifier" if certificate is None else "a human"
     return {
-        "detail": f"{record.output.size:,} bytes wait for {waits_for}",
+        "detail": f"{record.output.size:,} bytes, waiting for {waits_for}",
         "verdict": None if certificate is None else verdict_view(certificate),
     }
 
@@ -564,7 +578,7 @@ def _failed(_: Plan, record: AttemptFailed) -> dict[str, Any]:
 
 def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
     if record.question is not None:
-        return {"detail": f"asks people: {record.question.text}"}
+        return {"detail": f"asked a human: {record.question.text}"}
     if record.kind == "question" and record.stage == "ended":
         return {"detail": f"received the answer to: {record.name}" + (" [...]" if len(record.name) >= MAX_NAME_CHARS else "")}
     if record.stage == "reused" and record.error is not None:
@@ -580,7 +594,7 @@ def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
 
 
 _STAGES = {
-    "began": "begins",
+    "began": "started",
     "cancelled": "was cancelled",
     "interrupted": "was interrupted, and may have happened",
     "void": "did not happen",

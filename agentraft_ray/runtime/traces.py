@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import fields
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.checkpoint.log_reader import read_blob, read_records
@@ -19,31 +21,43 @@ from agentraft_ray.protocol.trace import status_of
 from agentraft_ray.runtime.journal.recording import decode_view
 from agentraft_ray.trace import Action, BlockedAction, TracedCall
 
-__all__ = ["CallReader", "build_trace"]
+__all__ = ["ActionCache", "CallReader", "TracePlace", "build_trace", "trace_order", "traced_call"]
 
 _MAX_READ_RECORDS = 256
+_MAX_CACHED_LOG_BYTES = 64 * 1024 * 1024
+
+
+class TracePlace(NamedTuple):
+    """The place of a call in a trace. `record` is the index of its record; see `TracedCall` for the other attributes."""
+
+    record: int
+    depth: int
+    is_repeat: bool
 
 
 def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
-    """Return the trace that consists of `records`, which are in log order and include their blobs.
+    """Return the trace that consists of `records`, which are in log order and include their blobs."""
+    return tuple(traced_call(records[place.record], place.depth, is_repeat=place.is_repeat) for place in trace_order(records))
 
-    Calls appear in the order in which they finished, except that a call precedes the calls inside it.
-    """
+
+def trace_order(records: Sequence[CallRecorded]) -> list[TracePlace]:
+    """Return the calls in the order in which they finished, except that a call precedes the calls inside it."""
     paths = {record.path for record in records}
     first: dict[bytes, int] = {}  # the index of the first record at or inside each path
     effects: set[bytes] = set()
-    calls: list[tuple[list[int], TracedCall]] = []
+    calls: list[tuple[list[int], TracePlace]] = []
     for index, record in enumerate(records):
         enclosing = [path for path in enclosing_paths(record.path) if path in paths]
         order = [first.setdefault(path, index) for path in (*enclosing, record.path)] if record.path else [index]
         is_repeat = record.stage == "reused" and record.id in effects
         if record.kind == "effect":
             effects.add(record.id)
-        calls.append((order, _traced_call(record, len(enclosing), is_repeat=is_repeat)))
-    return tuple(call for _, call in sorted(calls, key=lambda pair: pair[0]))
+        calls.append((order, TracePlace(index, len(enclosing), is_repeat)))
+    return [place for _, place in sorted(calls)]
 
 
-def _traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedCall:
+def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedCall:
+    """Return the call that a record describes. The record must include its blobs."""
     details = record.details
     assert details is not None
     result, error = None, details.error or (None if record.error is None else record.error.message)
@@ -66,13 +80,13 @@ def _traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> Traced
 
 
 def _action(record: CallRecorded, run_id: str, step: str) -> Action:
-    call = _traced_call(record, 0, is_repeat=False)
+    call = traced_call(record, 0, is_repeat=False)
     return Action(**{one.name: getattr(call, one.name) for one in fields(call)}, run_id=run_id, step=step)
 
 
 def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
     assert record.check is not None
-    call, objections = _traced_call(record, 0, is_repeat=False), record.check.objections
+    call, objections = traced_call(record, 0, is_repeat=False), record.check.objections
     hint = " ".join(dict.fromkeys(verdict.hint for verdict in objections))
     return BlockedAction(
         kind=call.kind,
@@ -94,6 +108,34 @@ def _data(payload: Payload) -> bytes:
     return payload.data
 
 
+class _OwnActions(NamedTuple):
+    """The actions in the log that ends with `head`, and the child runs that may have more, each with its step where that is known."""
+
+    head: bytes
+    actions: list[Action]
+    children: dict[str, str]
+
+
+class ActionCache:
+    """The actions of recently read child runs, so that a repeated view of their parent reads only the logs that have changed."""
+
+    def __init__(self) -> None:
+        self._runs: OrderedDict[str, tuple[_OwnActions, int]] = OrderedDict()
+        self._size_bytes = 0
+
+    def get(self, run_id: str, head: bytes) -> _OwnActions | None:
+        """Return the actions of a run, or None unless they were read from the log that ends with `head`."""
+        found = self._runs.get(run_id)
+        return found[0] if found is not None and found[0].head == head else None
+
+    def put(self, run_id: str, own: _OwnActions, size_bytes: int) -> None:
+        """Store the actions of a run whose log has this size, and evict the oldest entries."""
+        self._size_bytes += size_bytes - self._runs.pop(run_id, (own, 0))[1]
+        self._runs[run_id] = (own, size_bytes)
+        while self._size_bytes > _MAX_CACHED_LOG_BYTES:
+            self._size_bytes -= self._runs.popitem(last=False)[1][1]
+
+
 class CallReader:
     """Reads the call records of one run. Its methods raise LogCorrupted if a record or blob is missing, and StoreError."""
 
@@ -106,8 +148,12 @@ class CallReader:
         """Return the trace that consists of the records at these ascending log positions."""
         return build_trace(await self.records(positions))
 
-    async def actions(self, state: RunState) -> list[Action]:
+    async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
         """Return the effects and blocked calls of the run and its descendants, in the order in which they started."""
+        actions = await self._with_descendants(await self._own_actions(state), cache)
+        return sorted(actions, key=lambda action: action.started_at)
+
+    async def _own_actions(self, state: RunState) -> _OwnActions:
         actions: list[Action] = [_blocked(one, self._run_id, state.plan.name(one.step)) for one in await self.records(state.blocked)]
         children = dict.fromkeys(state.children, "")  # those that are unfinished or have failed, with the step where it is known
         for record in await self.records(sorted(effect.position for effect in state.effects.values())):
@@ -118,18 +164,35 @@ class CallReader:
                 actions.append(_action(record, self._run_id, step))
             elif record.details.has_actions or record.name in children:
                 children[record.name] = step
-        for child, step in children.items():
-            actions += await self._actions_of_child(child, step)
-        return sorted(actions, key=lambda action: action.started_at)
+        return _OwnActions(state.head, actions, children)
 
-    async def _actions_of_child(self, run_id: str, step: str) -> list[Action]:
-        records = await read_records(self._store, self._cipher, run_id)
-        if records:
-            return await CallReader(self._store, self._cipher, run_id).actions(fold(run_id, records))
-        meta = await self._store.meta(run_id)
-        if meta is None or not meta.expired:  # it has not been created yet
-            return []
-        return [Action(kind="child_run", name=run_id, status="unknown", error="Its log has expired.", run_id=self._run_id, step=step)]
+    async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> list[Action]:
+        actions = list(own.actions)
+        metas = await self._store.metas(list(own.children)) if own.children else []
+        for (run_id, step), meta in zip(own.children.items(), metas, strict=True):
+            if isinstance(meta, Exception):
+                raise meta
+            if meta is None:  # it has not been created yet
+                continue
+            reader = CallReader(self._store, self._cipher, run_id)
+            child = None if meta.expired else await reader._read_own_actions(meta, cache)
+            if child is None:
+                error = "Its log has expired."
+                actions.append(Action(kind="child_run", name=run_id, status="unknown", error=error, run_id=self._run_id, step=step))
+            else:
+                actions += await reader._with_descendants(child, cache)
+        return actions
+
+    async def _read_own_actions(self, meta: RunMeta, cache: ActionCache | None) -> _OwnActions | None:
+        if cache is not None and (own := cache.get(self._run_id, meta.head)):
+            return own
+        records = await read_records(self._store, self._cipher, self._run_id)
+        if not records:  # it has expired since `meta` was read
+            return None
+        own = await self._own_actions(fold(self._run_id, records))
+        if cache is not None:
+            cache.put(self._run_id, own, meta.size_bytes)
+        return own
 
     async def records(self, positions: Sequence[int]) -> list[CallRecorded]:
         """Return the records at these ascending log positions, including their blobs."""

@@ -15,7 +15,7 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
-from agentraft_ray.client import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline
+from agentraft_ray.client import AuditReport, FeedUpdate, NodeView, OutputView, RunFilter, RunPage, RunView, Timeline, Transcript
 from agentraft_ray.cluster.pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
@@ -194,6 +194,7 @@ async def _next(source: AsyncIterator[Any]) -> Any:
 
 
 _TEXT_CHARS = 65_536  # of an output, at a time
+_TRACE_PAGE_CHARS = 2_000_000  # for the arguments of all calls in a page, and again for their results
 
 run_router = APIRouter(prefix="/v1/runs", tags=["runs"])
 
@@ -279,6 +280,25 @@ async def get_output(
     the task. `text` is what people decide about, in parts of 65,536 characters; a decision with the `digest` is about exactly that.
     """
     return await services.client.output(run_id, step, position=position, start=start, count=_TEXT_CHARS)
+
+
+@run_router.get("/{run_id}/trace", response_model=Transcript, responses=problems(404, 409, 410))
+async def get_trace(
+    run_id: RunPath,
+    services: Serving,
+    _: Reader,
+    __: InTurn,
+    step: Annotated[str, Query(min_length=1, max_length=250)],
+    attempt: Annotated[int | None, Query(ge=0, le=10_000_000_000, description="starts at 0; the default is the latest attempt")] = None,
+    start: Annotated[int, Query(ge=0, le=10_000_000_000, description="`next` of the previous page")] = 0,
+    count: Annotated[int, Query(ge=1, le=500)] = 100,
+) -> Transcript:
+    """Return a page of the calls that one attempt at a step made, with the verdicts of guards and the attempt's outcome.
+
+    The arguments and the result of each call are shortened to 2,000,000 / `count` characters. If a call has `is_truncated` set, request
+    it alone, with its `index` as `start` and a `count` of 1.
+    """
+    return await services.client.transcript(run_id, step, attempt, start=start, count=count, max_chars=_TRACE_PAGE_CHARS // count)
 
 
 @run_router.get("/{run_id}/audit", response_model=AuditReport, responses=problems(404, 410))

@@ -102,7 +102,7 @@ def test_a_question_of_a_step_is_answered_from_the_page(page: Page, serve: Calla
     page.says("book asks")
     page.says("Book it for 900 EUR?")
     page.says(", since ")
-    page.says("asks people: Book it")
+    page.says("asked a human: Book it")
     assert page.js("return [...document.querySelectorAll('.wait .answer')].map((one) => one.innerText)") == ["book", "wait"]
     page.shoot("run-asking")
     page.click(".wait .answer")
@@ -114,7 +114,7 @@ def test_question_of_child_is_answered_on_parent_page(page: Page, serve: Callabl
     threaded.run(threaded.server.submit("trips", run_id="trip"))
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='trip']")
-    page.says("in child run trip.1.")
+    page.says("In child run trip.1.")
     page.click(".wait .answer")
     page.until("return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')")
 

@@ -143,7 +143,7 @@ def test_a_question_of_a_step_is_answered_from_another_process(agentraft: Agentr
     assert "one of 'yes', 'no'" in agentraft("answer", "question", "maybe", code=1).err
     assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, "the command as it is shown"
     assert agentraft("resume", "question").out == "paid: yes\n"
-    assert "asks people: " in agentraft("show", "question", "--log").out
+    assert "asked a human: " in agentraft("show", "question", "--log").out
 
 
 def test_an_answer_of_a_type_is_described_where_it_is_asked_for(agentraft: Agentraft) -> None:

@@ -60,7 +60,13 @@ async function refused(answer) {
 export async function get(path, signal) {
   const answer = await fetch(path, { headers: headers(), signal });
   if (!answer.ok) throw await refused(answer);
-  return answer.json();
+  const text = await answer.text();
+  return JSON.parse(text, /[:,[]-?\d{16}/.test(text) ? keepLargeInteger : undefined);
+}
+
+// JavaScript rounds integers above 2 ** 53, so a long id in a call's arguments would be displayed as another id.
+function keepLargeInteger(_, value, context) {
+  return /^-?\d{16,}$/.test(context?.source ?? "") && !Number.isSafeInteger(value) ? JSON.rawJSON(context.source) : value;
 }
 
 export async function post(path, body) {

@@ -29,10 +29,20 @@ export function replace(parent, ...children) {
   parent.replaceChildren(...children.flat(9).filter(Boolean));
 }
 
-const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", pending: "○" };
+const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", pending: "○", rejected: "✗", rolled_back: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?" };
+const STATUS_NAMES = { rolled_back: "rolled back", shadow: "would be blocked", unknown: "outcome unknown" };
 
 export function badge(status) {
-  return h("span", { class: `badge is-${status}` }, h("span", { "aria-hidden": "true" }, MARKS[status] ?? "·"), ` ${status}`);
+  return h("span", { class: `badge is-${status}` }, h("span", { "aria-hidden": "true" }, MARKS[status] ?? "·"), ` ${STATUS_NAMES[status] ?? status}`);
+}
+
+export function runLink(runId, step = "", attempt = null) {
+  return `#/run/${runId}${step ? `/${encodeURIComponent(step)}` : ""}${attempt === null ? "" : `/${attempt}`}`;
+}
+
+export function duration(seconds) {
+  if (seconds < 1) return seconds < 0.001 ? "<1 ms" : `${number(seconds * 1000)} ms`;
+  return seconds < 120 ? `${number(seconds, 1)} s` : seconds < 7200 ? `${number(seconds / 60, 1)} min` : `${number(seconds / 3600, 1)} h`;
 }
 
 export function ago(at) {
@@ -70,7 +80,7 @@ export function percent(share) {
 
 // What a run waits for comes as `kind:detail`.
 export function reason(text) {
-  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^approval:/, "approval of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
+  return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");
 }
 
 // Redraw the focused part and keep the focus: the new element has the same id or data-key.

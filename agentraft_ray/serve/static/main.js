@@ -16,7 +16,7 @@ async function show() {
   shown?.abort();
   shown = new AbortController();
   const { signal } = shown;
-  const [, page = "", id = ""] = location.hash.split("/");
+  const [, page = "", id = "", step = "", attempt] = location.hash.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
     const isHere = anchor.dataset.page === (page === "" || page === "run" ? "runs" : page);
     if (isHere) anchor.setAttribute("aria-current", "page");
@@ -24,7 +24,7 @@ async function show() {
   }
   document.title = "AgentRaft";
   try {
-    if (page === "run") await runPage(main, signal, decodeURIComponent(id));
+    if (page === "run") await runPage(main, signal, decodeURIComponent(id), decodeURIComponent(step), attempt);
     else if (page === "verifiers") await verifiersPage(main, signal);
     else if (page === "breakers") await breakersPage(main, signal);
     else if (page === "review") await reviewPage(main, signal);

@@ -1,9 +1,11 @@
-// The page of one run: its state, what it waits for, its graph, its steps and its log, kept up to date by its events.
+// The page of one run: its status, input, output, actions, transcript, steps and log. Its events keep the page up to date.
 
-import { follow, get, pathOf, post, session } from "./api.js";
-import { ago, ask, badge, bytes, clock, count, field, h, keepingFocus, money, number, reason, replace, toast } from "./dom.js";
+import { follow, get, pathOf, pause, post, session } from "./api.js";
+import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, runLink, toast } from "./dom.js";
 import { formOf } from "./form.js";
 import { graphOf } from "./graph.js";
+import { TranscriptCard } from "./transcript.js";
+import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
 
 const GATHER_MS = 120;
 const ENTRIES_SHOWN = 200; // at first, and further ones at a time
@@ -11,25 +13,42 @@ const ENTRIES_SHOWN_MAX = 1000; // of a log that grows; earlier ones that were r
 const PAGE = 1000;
 const ENDED = new Set(["succeeded", "failed", "cancelled"]);
 const REASON_CHARS = 500;
+const MAX_REASONS = 3;
+const NO_OUTPUT = {
+  running: "No output yet. The run is in progress.",
+  waiting: "No output yet. The run is waiting.",
+  failed: "No output. The run failed.",
+  cancelled: "No output. The run was cancelled.",
+};
 
 // The questions are shown in full below the facts.
 const abbreviated = (text) => (text.startsWith("answer:") && text.length > REASON_CHARS ? `${text.slice(0, REASON_CHARS)} […]` : text);
 const keyOf = (wait) => `${wait.run_id} ${wait.step}${wait.about === "question" ? wait.digest : ""}`;
 
-export async function runPage(main, signal, runId) {
-  const page = new RunPage(main, signal, runId);
+function waitingFor({ waiting_for: reasons, waits_since: since }) {
+  const more = reasons.length > MAX_REASONS ? ` and ${number(reasons.length - MAX_REASONS)} more` : "";
+  return reasons.slice(0, MAX_REASONS).map(reason).map(abbreviated).join("; ") + more + (since ? `, since ${clock(since)}` : "");
+}
+
+export async function runPage(main, signal, runId, step, attempt) {
+  const page = new RunPage(main, signal, runId, new TranscriptCard(runId, signal, step, attempt));
   await page.load();
+  if (step) page.transcript.reveal();
   page.follow();
 }
 
 class RunPage {
-  constructor(main, signal, runId) {
+  constructor(main, signal, runId, transcript) {
+    this.transcript = transcript;
     this.main = main;
     this.signal = signal;
     this.runId = runId;
     this.path = pathOf(runId);
     this.head = h("section", { class: "card", "aria-label": "The run" });
     this.waits = h("section", { class: "waits", "aria-label": "Decisions" });
+    this.input = h("section", { class: "card", id: "input", "aria-label": "Input" });
+    this.output = h("section", { class: "card", id: "output", "aria-label": "Output" });
+    this.actions = h("div", { class: "columns" });
     this.graph = h("div", { class: "canvas" });
     this.steps = h("div", { class: "scroll" });
     this.entries = h("ol", { class: "log", "aria-label": "Log" });
@@ -40,7 +59,7 @@ class RunPage {
     this.answered = new Map(); // keyOf(wait) -> the digest that was decided about, until the log has it
     replace(main,
       h("p", { class: "crumb" }, h("a", { href: "#/" }, "← Runs")),
-      this.head, this.waits,
+      this.head, this.waits, h("div", { class: "columns" }, this.input, this.output), this.actions, transcript.element,
       h("section", { class: "card", "aria-label": "Pipeline" }, h("h2", {}, "Pipeline"), this.graph),
       h("section", { class: "card", "aria-label": "Steps" }, h("h2", {}, "Steps"), this.steps),
       h("section", { class: "card", "aria-label": "Log" }, h("div", { class: "row" }, h("h2", {}, "Log"), this.earlier), this.entries));
@@ -53,7 +72,7 @@ class RunPage {
     this.run = await get(this.path, this.signal);
     if (this.nextPosition === null) this.nextPosition = this.shownFrom = Math.max(0, this.run.records - ENTRIES_SHOWN);
     this.draw();
-    await this.readLog();
+    await Promise.all([this.transcript.update(this.run), this.readLog()]);
   }
 
   follow() {
@@ -71,7 +90,9 @@ class RunPage {
       try {
         while (this.isStale && !this.signal.aborted) {
           this.isStale = false;
+          const started = performance.now();
           await this.load();
+          if (this.isStale) await pause(Math.max(GATHER_MS, performance.now() - started), this.signal); // leave time for the server and the user
         }
       } catch (error) {
         if (!this.signal.aborted) toast(error.message, "bad");
@@ -124,6 +145,8 @@ class RunPage {
     keepingFocus(this.main, () => {
       this.drawHead();
       this.drawWaits();
+      this.drawInputAndOutput();
+      this.drawActions();
       this.drawGraph();
       this.drawSteps();
     });
@@ -133,27 +156,69 @@ class RunPage {
     const run = this.run;
     const isOver = ENDED.has(run.status);
     const facts = [
-      ["pipeline", run.pipeline],
-      ["steps", `${run.committed} of ${run.steps} committed`],
-      ["started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],
-      ["used", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "rollback")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
-      Object.keys(run.budget).length ? ["budget", Object.entries(run.budget).map(([name, limit]) => `${number(limit, 2)} ${name}`).join(", ")] : null,
-      run.forked_from ? ["forked from", h("a", { href: `#/run/${run.forked_from}` }, run.forked_from)] : null,
-      run.parent ? ["parent", h("a", { href: `#/run/${run.parent}` }, run.parent)] : null,
-      run.waiting_for.length ? ["waits for", run.waiting_for.map(reason).map(abbreviated).join("; ") + (run.waits_since ? `, since ${clock(run.waits_since)}` : "")] : null,
-      run.status === "running" && !run.owner_alive ? ["owner", "none now; a server or cluster that serves its pipeline resumes it"] : null,
+      ["Pipeline", run.pipeline],
+      ["Steps", `${run.committed} of ${run.steps} committed`],
+      ["Started", `${clock(run.started_at)}, ${ago(run.started_at)} ago`],
+      isOver ? ["Duration", duration(run.updated_at - run.started_at)] : null,
+      ["Usage", `${count(run.attempts, "attempt")}, ${count(run.rollbacks, "rollback")}, ${count(run.cost.tokens, "token")}, ${money(run.cost)}`],
+      Object.keys(run.budget).length ? ["Budget", Object.entries(run.budget).map(([name, limit]) => `${number(limit, 2)} ${name}`).join(", ")] : null,
+      run.forked_from ? ["Forked from", h("a", { href: runLink(run.forked_from) }, run.forked_from)] : null,
+      run.parent ? ["Parent", h("a", { href: runLink(run.parent) }, run.parent)] : null,
+      run.waiting_for.length ? ["Waiting for", waitingFor(run)] : null,
+      run.status === "running" && !run.owner_alive ? ["Owner", "None. A server or cluster that serves this pipeline will resume the run."] : null,
     ].filter(Boolean);
     const mayOperate = session.may("operate");
     replace(this.head,
       h("div", { class: "row" }, h("h1", {}, this.runId), badge(run.status), h("span", { class: "grow" }),
         mayOperate ? h("span", { class: "row" },
           h("button", { type: "button", id: "fork", onclick: () => this.fork() }, "Fork…"),
-          isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", onclick: () => this.retry() }, "Try again") : null,
+          isOver && run.status !== "succeeded" ? h("button", { type: "button", id: "retry", onclick: () => this.retry() }, "Retry") : null,
           isOver ? null : h("button", { type: "button", id: "cancel", class: "danger", onclick: () => this.cancel() }, "Cancel…")) : null),
-      h("p", { class: "goal" }, run.goal),
-      run.error ? h("p", { class: "is-bad", role: "alert" }, run.error) : null,
-      h("dl", { class: "facts" }, facts.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)])),
-      run.inputs === null || Object.keys(run.inputs).length ? (this.inputs ??= h("details", {}, h("summary", {}, "Inputs"), this.outputBox({ position: 0 }))) : null);
+      run.error ? h("p", { class: "is-bad goal", role: "alert" }, run.error) : null,
+      h("dl", { class: "overview" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))));
+  }
+
+  drawInputAndOutput() {
+    const { goal, inputs, status, output_position: position } = this.run;
+    if (!this.input.childElementCount) {
+      replace(this.input, h("h2", {}, "Input"), valueBox(goal), (inputs === null || Object.keys(inputs).length > 0) && this.outputBox({ position: 0 }));
+    }
+    const key = `${status} ${position}`;
+    if (key === this.outputKey) return;
+    this.outputKey = key;
+    replace(this.output, h("h2", {}, "Output"), position === null ? h("p", { class: "dim goal" }, NO_OUTPUT[status]) : this.outputBox({ position }));
+  }
+
+  drawActions() {
+    const { effects, effects_total: effectCount, blocked, blocked_total: blockCount } = this.run;
+    const key = JSON.stringify([effects, effectCount, blocked, blockCount, this.run.status]);
+    if (key === this.actionsKey) return;
+    this.actionsKey = key;
+    const card = (title, id, actions, total) => total > 0 && h("section", { class: "card", id, "aria-label": title },
+      h("h2", {}, title, h("span", { class: "dim" }, ` ${number(total)}`)),
+      h("ol", { class: "actions", tabindex: 0 }, actions.map((action) => this.actionRow(action))),
+      total > actions.length && h("p", { class: "dim size" }, `Showing the latest ${number(actions.length)}.`));
+    const scrolled = [...this.actions.children].map((section) => [section.id, section.querySelector("ol").scrollTop]);
+    replace(this.actions, card("Effects", "effects", effects, effectCount), card("Blocked actions", "blocked", blocked, blockCount));
+    for (const [id, top] of scrolled) if (top) this.actions.querySelector(`#${id} ol`)?.scrollTo(0, top);
+  }
+
+  actionRow(action) {
+    const isOwn = action.run_id === this.runId;
+    const status = action.is_shadow ? "shadow" : action.status === "unknown" && this.run.status === "running" ? "unfinished" : action.status;
+    const open = (event) => { event.preventDefault(); this.openTranscript(action.step); };
+    const detail = action.hint ?? action.error ?? action.result;
+    return h("li", {},
+      h("div", { class: "call-head" }, h("span", { class: "name" }, action.name), badge(status),
+        action.rule && h("span", { class: "dim" }, "Rule ", h("code", {}, action.rule)), h("span", { class: "grow" }),
+        h("a", { class: "meta", href: runLink(action.run_id, action.step), onclick: isOwn && action.step ? open : null }, isOwn ? action.step : action.run_id)),
+      Object.keys(action.arguments).length > 0 && valueBox(action.arguments),
+      detail !== null && h("div", { class: "dim" }, valueBox(detail)));
+  }
+
+  async openTranscript(step, attempt = null) {
+    await this.transcript.show(step, attempt);
+    this.transcript.reveal();
   }
 
   drawWaits() {
@@ -170,7 +235,7 @@ class RunPage {
       try {
         const { missing } = await post(`${pathOf(wait.run_id)}/answer`, { answer: said, question: wait.digest });
         this.answered.set(keyOf(wait), wait.digest);
-        toast(missing ? `noted, and ${missing} more of you must say the same` : "answered");
+        toast(missing ? `Answer recorded. It needs ${count(missing, "more reviewer")}.` : "Answer recorded.");
         this.drawWaits();
         this.readNew();
       } catch (error) {
@@ -188,22 +253,22 @@ class RunPage {
   }
 
   childLink(wait) {
-    return wait.run_id === this.runId ? null : h("p", { class: "dim" }, "in child run ", h("a", { class: "child", href: `#/run/${wait.run_id}` }, wait.run_id));
+    return wait.run_id === this.runId ? null : h("p", { class: "dim" }, "In child run ", h("a", { class: "child", href: `#/run/${wait.run_id}` }, wait.run_id));
   }
 
   waitBox(wait) {
     if (wait.about === "question") return this.questionBox(wait);
     if (wait.run_id !== this.runId) return h("div", { class: "card wait" }, h("h2", {}, `${wait.step} waits for your approval`), this.childLink(wait));
     const output = this.outputBox(wait.about === "output" ? { step: wait.step } : { position: 0 });
-    const note = h("input", { type: "text", placeholder: "a note; a denial's note is the hint for the next attempt", maxlength: 2000, "aria-label": "Note" });
+    const note = h("input", { type: "text", placeholder: "Optional note. If you deny, the next attempt receives it as a hint.", maxlength: 2000, "aria-label": "Note" });
     const decide = async (kind, button) => {
       const digest = output.dataset.digest ?? (kind === "deny" ? wait.digest : null); // approve exactly what was shown
-      if (digest === null) return toast("The output is not shown yet", "bad");
+      if (digest === null) return toast("Wait until the output has loaded.", "bad");
       button.disabled = true;
       try {
         const { missing } = await post(`${this.path}/${kind}`, { step: wait.step, note: note.value, ...(wait.digest ? { digest } : {}) });
         this.answered.set(keyOf(wait), wait.digest || "running");
-        toast(missing ? `${wait.step}: noted, and ${`${missing} more of you`} must approve it` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
+        toast(missing ? `${wait.step}: approval recorded. It needs ${count(missing, "more reviewer")}.` : `${wait.step}: ${kind === "approve" ? "approved" : "denied"}`);
         this.drawWaits();
         this.readNew();
       } catch (error) {
@@ -211,12 +276,12 @@ class RunPage {
         toast(error.message, "bad");
       }
     };
-    const verdict = wait.verdict ? `${wait.verdict.verifier} says ${wait.verdict.kind}, confidence ${number(wait.verdict.confidence, 2)}` : "";
+    const verdict = wait.verdict ? `${wait.verdict.verifier}: ${wait.verdict.kind}, confidence ${number(wait.verdict.confidence, 2)}` : "";
     return h("div", { class: "card wait", "data-step": wait.step },
-      h("h2", {}, wait.about === "output" ? `${wait.step} waits for your approval` : `${wait.step} asks whether it may run`),
+      h("h2", {}, wait.about === "output" ? `${wait.step} waits for your approval` : `${wait.step} needs your approval to run`),
       verdict ? h("p", { class: "dim" }, verdict) : null,
       remarksOf(wait.verdict),
-      wait.about === "output" ? null : h("p", { class: "dim" }, "It has not run yet. The inputs of the task:"),
+      wait.about === "output" ? null : h("p", { class: "dim" }, "The step has not run yet. These are the task's inputs:"),
       output,
       session.may("operate") ? h("div", { class: "row" }, note,
         h("button", { type: "button", class: "main approve", onclick: (event) => decide("approve", event.currentTarget) }, "Approve"),
@@ -234,13 +299,14 @@ class RunPage {
       return h("tr", {},
         h("th", { scope: "row" }, h("button", { type: "button", class: "plain", "data-key": `step ${step.name}`, onclick: () => this.openStep(step.name) }, step.name)),
         h("td", { "data-name": "status" }, badge(step.status)), h("td", { class: "num", "data-name": "attempts" }, step.attempts),
-        h("td", { "data-name": "verdict" }, said), h("td", { "data-name": "by" }, verdict?.verifier ?? ""),
-        h("td", { class: "num", "data-name": "took" }, step.cost.seconds ? `${number(step.cost.seconds * 1000)} ms` : ""));
+        h("td", { class: "num", "data-name": "calls" }, step.attempts ? h("button", { type: "button", class: "plain", "data-key": `calls ${step.name}`, title: "Show the transcript", onclick: () => this.openTranscript(step.name) }, number(step.calls)) : ""),
+        h("td", { "data-name": "verdict" }, said), h("td", { "data-name": "verifier" }, verdict?.verifier ?? ""),
+        h("td", { class: "num", "data-name": "duration" }, step.cost.seconds ? duration(step.cost.seconds) : ""));
     });
     replace(this.steps, h("table", { class: "board" },
-      h("thead", {}, h("tr", {}, ["step", "status", "attempts", "verdict", "by", "took"].map((name) => h("th", { scope: "col", class: name === "attempts" || name === "took" ? "num" : null }, name)))),
+      h("thead", {}, h("tr", {}, ["Step", "Status", "Attempts", "Calls", "Verdict", "Verifier", "Duration"].map((name) => h("th", { scope: "col", class: ["Attempts", "Calls", "Duration"].includes(name) ? "num" : null }, name)))),
       h("tbody", {}, rows)),
-    this.run.steps > this.run.steps_shown.length ? h("p", { class: "dim" }, `the first ${this.run.steps_shown.length} of ${number(this.run.steps)} steps`) : null);
+    this.run.steps > this.run.steps_shown.length ? h("p", { class: "dim" }, `Showing the first ${this.run.steps_shown.length} of ${number(this.run.steps)} steps.`) : null);
   }
 
   // --- deciding ----------------------------------------------------------------------------------------------------------------
@@ -248,43 +314,27 @@ class RunPage {
   async openStep(name) {
     const step = this.run.steps_shown.find((one) => one.name === name);
     const node = this.run.graph.find((one) => one.name === name);
-    const output = this.outputBox({ step: name });
+    const hasOutput = !step || step.status === "committed" || this.run.waits.some((wait) => wait.step === name && wait.about === "output");
+    const output = hasOutput ? this.outputBox({ step: name }) : h("p", { class: "dim" }, "This step has no committed output.");
+    const openTranscript = (event) => { event.currentTarget.closest("dialog").close(""); this.openTranscript(name); };
     const verdict = step?.verdict;
     const values = await ask(name, [
       node?.goal ? h("p", { class: "dim" }, node.goal) : null,
       step ? h("p", {}, badge(step.status), ` ${count(step.attempts, "attempt")}`) : null,
-      verdict ? h("p", {}, `${verdict.verifier}: ${saidBy(verdict)}`) : null,
+      verdict ? h("p", {}, `${verdict.verifier}: ${verdictName(verdict)}`) : null,
       remarksOf(verdict),
       step?.traceback ? h("pre", { class: "output" }, step.traceback) : step?.error && !verdict ? h("p", { class: "is-bad" }, step.error) : null,
       output,
+      step?.attempts ? h("button", { type: "button", class: "plain", onclick: openTranscript }, "Show the transcript of each attempt") : null,
     ], session.may("operate") ? { yes: "Fork from here…", no: "Close" } : { yes: "Close", no: "" });
     if (values && session.may("operate")) this.fork(name);
   }
 
-  // The current output of a step, or the value in a record of the log, word for word or as Python writes it. Its digest is that of what is
-  // shown; a long one is read in parts.
   outputBox(wanted) {
-    const text = h("pre", { class: "output" }, "reading…");
-    const about = h("p", { class: "row dim" });
-    const box = h("div", {}, text, about);
-    const read = async (start) => {
-      try {
-        const found = await get(`${this.path}/output?${new URLSearchParams({ ...wanted, start })}`, this.signal);
-        if (start && found.digest !== box.dataset.digest) throw new Error("The output has changed: reload this page");
-        if (!start) text.textContent = "";
-        text.append(found.text);
-        box.dataset.digest = found.digest;
-        replace(about, `${found.is_text ? "text" : "data"} of ${bytes(found.size_bytes)}`,
-          found.next !== null && h("button", { type: "button", class: "more", onclick: (event) => { event.currentTarget.disabled = true; read(found.next); } }, `Only the first ${number(found.next)} characters are shown: show more`));
-      } catch (error) {
-        replace(about, error.message);
-      }
-    };
-    read(0);
-    return box;
+    return outputBox(this.path, wanted, this.signal);
   }
 
-  // A record of the log; of a rejection the output that was rejected, where the run keeps those, and of a call what it returned.
+  // A log record, with a link to the rejected output or to the result of the call.
   entry(entry) {
     const item = entryOf(entry);
     const hasReturned = entry.kind === "called" && / bytes\b/.test(entry.detail);
@@ -299,14 +349,14 @@ class RunPage {
     const names = this.run.steps_shown.map((one) => one.name);
     const select = h("select", { name: "step" }, names.map((name) => h("option", { value: name, selected: name === step }, name)));
     const values = await ask("Fork this run", [
-      h("p", {}, "A new run shares everything before a step and continues from there. This one does not change."),
-      field("First step that is not shared", select),
-      field("Id of the new run", h("input", { type: "text", name: "run_id", pattern: "[A-Za-z0-9._\\-]{1,128}", placeholder: "random" })),
+      h("p", {}, "The new run reuses the outputs before the step that you choose, and continues from that step. This run does not change."),
+      field("First step to run again", select),
+      field("ID of the new run", h("input", { type: "text", name: "run_id", pattern: "[A-Za-z0-9._\\-]{1,128}", placeholder: "random" })),
     ], { yes: "Fork" });
     if (!values) return;
     try {
       const made = await post(`${this.path}/fork`, { step: values.step, ...(values.run_id ? { run_id: values.run_id } : {}) });
-      toast(made.is_driven ? `${made.run_id} is running` : `${made.run_id} was created; resume it to run it`);
+      toast(made.is_driven ? `${made.run_id} is running` : `${made.run_id} was created. Resume it to start it.`);
       location.hash = `#/run/${made.run_id}`;
     } catch (error) {
       toast(error.message, "bad");
@@ -316,7 +366,7 @@ class RunPage {
   async retry() {
     try {
       const done = await post(`${this.path}/retry`);
-      toast(done.is_driven ? "It continues where it failed" : "Resume it to run it");
+      toast(done.is_driven ? "The run continues from the step that failed." : "The run was reopened. Resume it to continue.");
       this.follow();
       this.readNew();
     } catch (error) {
@@ -325,12 +375,12 @@ class RunPage {
   }
 
   async cancel() {
-    const values = await ask("Cancel this run?", [h("p", {}, "Its committed outputs stay in its log, and nothing more runs. A fork can continue from any step.")],
+    const values = await ask("Cancel this run?", [h("p", {}, "No more steps will run. Committed outputs are kept, and effects are not undone. You can retry or fork the run later.")],
       { yes: "Cancel the run", danger: true });
     if (!values) return;
     try {
       const done = await post(`${this.path}/cancel`);
-      toast(done.is_ended ? "It has ended" : "It ends as soon as its coordinator reads the request");
+      toast(done.is_ended ? "The run has ended." : "Cancellation requested.");
       this.readNew();
     } catch (error) {
       toast(error.message, "bad");
@@ -338,25 +388,16 @@ class RunPage {
   }
 }
 
+const KIND_NAMES = { admitted: "created", parked: "waiting", booked: "charged", forgotten: "discarded" };
 const SIGNS = { committed: "✓", rejected: "✗", failed: "✗", rolled_back: "↺", proposed: "…", parked: "⏸", finished: "■", command: "!", called: "→", claimed: "▶", admitted: "▶" };
-
-function saidBy(verdict) {
-  return verdict.kind === "reject" ? verdict.error_type : verdict.kind;
-}
-
-// The reasons of a verdict, and its evidence.
-function remarksOf(verdict) {
-  const lines = verdict ? [verdict.reasoning, verdict.hint, verdict.evidence.join(" · ")].filter(Boolean) : [];
-  return lines.length ? h("p", { class: "remarks" }, lines.map((line, place) => [place ? h("br", {}) : null, line])) : null;
-}
 
 function entryOf(entry) {
   const verdict = entry.verdict;
   return h("li", { class: `entry is-${entry.kind}`, "data-position": entry.position },
     h("time", {}, clock(entry.at)),
     h("span", { class: "sign", "aria-hidden": "true" }, SIGNS[entry.kind] ?? "·"),
-    h("span", { class: "kind" }, entry.kind.replace("_", " ")),
+    h("span", { class: "kind" }, KIND_NAMES[entry.kind] ?? entry.kind.replace("_", " ")),
     h("span", { class: "about" }, entry.step, entry.step && entry.kind !== "command" ? h("small", {}, ` #${entry.attempt}`) : null),
-    h("span", { class: "detail" }, verdict ? `${verdict.verifier}: ${saidBy(verdict)}. ` : "", entry.detail,
+    h("span", { class: "detail" }, verdict ? `${verdict.verifier}: ${verdictName(verdict)}. ` : "", entry.detail,
       [verdict?.reasoning, verdict?.hint].filter(Boolean).map((text) => h("span", { class: "hint" }, ` ${text}`))));
 }
