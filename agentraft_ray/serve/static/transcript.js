@@ -42,7 +42,8 @@ export class TranscriptCard {
     this.search = h("input", { type: "search", placeholder: "Search calls", "aria-label": "Search calls", oninput: () => this.drawCalls() });
     this.tabs = ["Conversation", "Timing"].map((name, index) => h("button", { type: "button", id: name.toLowerCase(), onclick: () => this.setTiming(index === 1) }, name));
     this.expand = h("button", { type: "button", onclick: () => this.toggleExpanded() }, "Expand all");
-    this.tools = h("div", { class: "row tools" }, h("span", { class: "tabs" }, this.tabs), this.filter, this.search, this.expand);
+    this.tools = h("div", { class: "row tools" }, h("span", { class: "tabs" }, this.tabs), this.filter, this.search, this.expand,
+      h("button", { type: "button", id: "download", title: "Save this page of the transcript as JSON", onclick: () => this.download() }, "Download"));
     this.list = h("ol", { class: "calls", tabindex: 0, "aria-label": "Calls" });
     this.pager = h("div", { class: "row dim pager" });
     this.outcome = h("div", { class: "outcome" });
@@ -98,6 +99,13 @@ export class TranscriptCard {
     this.drawCalls();
   }
 
+  download() {
+    const { step, attempt } = this.transcript;
+    const url = URL.createObjectURL(new Blob([JSON.stringify(this.transcript, null, 2)], { type: "application/json" }));
+    h("a", { href: url, download: `${this.runId}-${step}-${attempt}.json` }).click();
+    URL.revokeObjectURL(url);
+  }
+
   draw(transcript) {
     const page = JSON.stringify([transcript.step, transcript.attempt, this.choice.start]);
     const { list } = this;
@@ -135,7 +143,8 @@ export class TranscriptCard {
   drawCalls() {
     const { calls, total } = this.transcript;
     const query = this.search.value.toLowerCase();
-    const contains = (call) => (call.text ??= [call.name, call.arguments, call.result, call.error, call.rules].map(textOf).join("\n").toLowerCase()).includes(query);
+    const contains = (call) => [call.name, call.arguments, call.result ?? "", call.error ?? "", ...call.rules.flatMap(({ rule, hint }) => [rule, hint])]
+      .some((value) => textOf(value).toLowerCase().includes(query));
     const shown = calls.filter((call) => FILTERS[this.filter.value](call) && (!query || contains(call)));
     const rows = shown.map((call) => (this.isTiming ? this.timingRow(call) : this.conversationRow(call)));
     if (!rows.length) rows.push(h("li", { class: "empty" }, total ? "No calls match." : "This attempt has recorded no calls."));
