@@ -64,6 +64,8 @@ def _print_lines(label: str, text: str, indent: str) -> None:
 
 
 def _print_outcome(printer: Printer, transcript: Transcript, output: OutputView | None, *, full: bool) -> None:
+    if transcript.calls:
+        printer.line()
     if output is not None and output.highlights:  # never shortened, because that could hide the offending words
         _print_lines("output", highlighted(output), "    ")
     elif output is not None:

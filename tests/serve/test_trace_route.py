@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import ErrorType, Pipeline, Step, Task, VerificationResult, wrap
+from agentraft_ray import ErrorType, Pipeline, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.quoting import evidence_line, quoted
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, gate, served
@@ -112,3 +112,33 @@ async def test_highlights_match_whole_values(output: Any, value: str, expected: 
         await coordinator.run(Task("Write", id="a"))
         [shown] = await coordinator.client.rejected("a")
     assert [shown.text[start:end] for start, end in shown.highlights] == expected
+
+
+async def test_failed_rolled_back_and_cancelled_attempts() -> None:
+    def draft(ctx: StepContext) -> str:
+        return f"draft {ctx.attempt}"
+
+    def send(ctx: StepContext) -> str:
+        if ctx.attempt == 0:
+            raise KeyError("address")
+        return "sent" if ctx.outputs["draft"] == "draft 0" else str(ctx.ask("Send it?"))
+
+    blamed = False
+
+    def judge(request: VerifyInput) -> VerificationResult:
+        nonlocal blamed
+        if request.output == "sent":
+            blamed = True
+            return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
+        return VerificationResult.fail(ErrorType.HALLUCINATION) if blamed and request.output == "draft 0" else VerificationResult.ok()
+
+    async with wrap(Pipeline([draft, send]), store="memory", verifier=CallableVerifier(judge, "judge")) as coordinator:
+        client = coordinator.client
+        await coordinator.run(Task("Write", id="a"))
+        await client.cancel("a")
+        rolled_back, failed = await client.transcript("a", "draft", 0), await client.transcript("a", "send", 0)
+        assert [one.status for one in rolled_back.attempts] == ["rolled_back", "committed"]
+        assert rolled_back.output_position is not None
+        assert (await client.output("a", position=rolled_back.output_position)).text == "draft 0"
+        assert "address" in failed.error
+        assert [one.status for one in failed.attempts] == ["failed", "rejected", "stopped"]
