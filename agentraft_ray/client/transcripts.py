@@ -216,13 +216,13 @@ async def transcript(
         calls.append(_call_view(loaded[position], records[place.record].check, place, status, max_chars, where))
     if outcome.rejected is not None and await logs.blob(run_id, outcome.rejected[1]) is not None:
         outcome.output_position = outcome.rejected[0]
-    latest = max(attempt, log.latest(state))
+    listed = sorted({*log.started, attempt, log.latest(state)})  # a rollback can skip a number
     return Transcript(
         run_id=run_id,
         step=state.plan.name(step),
         attempt=attempt,
         status=status,
-        attempts=tuple(AttemptView(one, log.status(state, one)) for one in range(latest + 1)[-_MAX_LISTED_ATTEMPTS:]),
+        attempts=tuple(AttemptView(one, log.status(state, one)) for one in listed[-_MAX_LISTED_ATTEMPTS:]),
         calls=tuple(calls),
         total=len(order),
         next=start + len(page) if start + len(page) < len(order) else None,

@@ -426,7 +426,7 @@ def test_a_run_whose_process_was_killed_is_shown_as_driven_by_nobody(agentraft: 
     (project / "dies.py").write_text(DIES)
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
     assert subprocess.run([sys.executable, "dies.py"], cwd=project, env=settings, check=False).returncode == -signal.SIGKILL
-    while "owner     none now" not in (shown := agentraft("show", "killed").out):
+    while "owner     none;" not in (shown := agentraft("show", "killed").out):
         time.sleep(0.05)
     assert "agentraft resume killed" in shown
     assert agentraft("resume", "killed", "--pipeline", "dies:pipeline").out == "lives\n"
