@@ -121,6 +121,7 @@ class CoordinatorSettings(msgspec.Struct, frozen=True):
     max_runs: int = 50_000
     encryption_key: str = ""
     limits: Limits = Limits()
+    launched_with: dict[str, str] = {}  # see `ClusterSettings.as_text`
 
 
 class CoordinatorActor(ControlledActor):
@@ -262,10 +263,10 @@ class CoordinatorActor(ControlledActor):
         await self.manager.submit([RunRequest(run_id, hosted, restart=True) for run_id in run_ids])
         return True
 
-    async def resume_all(self) -> int:
-        """Recover every run of this coordinator's shard that has no owner; how many."""
+    async def resume_all(self, fingerprints: list[bytes] | None = None) -> int:
+        """Recover every run of this coordinator's shard that has no owner, or only those of the given pipelines; how many."""
         await self._ready()
-        return await self.shards.sweep(self.settings.index, anybodys=True)
+        return await self.shards.sweep(self.settings.index, anybodys=True, fingerprints=fingerprints)
 
     async def configure(self, groups: dict[str, list[str]], verifiers: list[str]) -> None:
         """These are the workers and verifiers from now on."""

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import decode, encode
@@ -58,6 +58,7 @@ class ShardWatch:
         self._former = ""
         self._other_owners: dict[str, float] = {}  # owners in other clusters whose leases were alive -> until when they are watched
         self._gone_since: dict[str, float] = {}  # those of them whose leases have ended
+        self._wanted: set[bytes] | None = set()  # the pipelines whose runs are taken over from them; None means all
 
     async def begin(self, owner: str) -> bool:
         """Record the owner of this coordinator, and revoke the lease of its predecessor. Returns whether there was one.
@@ -84,11 +85,12 @@ class ShardWatch:
         groups: dict[str, list[str]] = {} if noted is None else decode(noted, dict[str, list[str]])
         return groups
 
-    async def sweep(self, index: int, *, anybodys: bool = False) -> int:
+    async def sweep(self, index: int, *, anybodys: bool = False, fingerprints: Collection[bytes] | None = None) -> int:
         """Recover the open runs of coordinator `index` whose owner is gone; how many. Without `anybodys`, only those of this cluster.
         Runs that are parked for a person are skipped.
 
         With it, runs of a cluster that was just lost follow after its lease has expired, as long as `watch_others` runs.
+        With `fingerprints`, only runs of these pipelines are recovered.
 
         Its runs are those that its number is for, and those that it had taken over from other coordinators.
         """
@@ -99,7 +101,10 @@ class ShardWatch:
             is_its = shard_of(run_id, self._coordinators) == index or owner.startswith(its_own)
             return is_its and (anybodys or not owner or self._is_of_this_cluster(owner))
 
-        adoption = await self._manager.adopt_orphans(is_wanted)
+        adoption = await self._manager.adopt_orphans(is_wanted, fingerprints=fingerprints)
+        if anybodys:
+            earlier = self._wanted if self._other_owners else set()
+            self._wanted = None if earlier is None or fingerprints is None else {*earlier, *fingerprints}
         until = time.monotonic() + max(_OTHERS_WATCHED_S, 2 * self._lease_ttl_s)
         self._other_owners |= {owner: until for owner in adoption.live_owners if not self._is_of_this_cluster(owner)}
         return adoption.adopted
@@ -148,7 +153,7 @@ class ShardWatch:
                 del self._other_owners[owner]
         gone = [owner for owner, since in self._gone_since.items() if now - since >= self._lease_ttl_s]
         if gone:
-            found = await self.sweep(self._index, anybodys=True)
+            found = await self.sweep(self._index, anybodys=True, fingerprints=self._wanted)
             _log.info("the leases of %d coordinators of other clusters have expired; %d of their runs resume here", len(gone), found)
             for owner in gone:
                 del self._other_owners[owner], self._gone_since[owner]

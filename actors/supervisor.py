@@ -79,11 +79,12 @@ class Child:
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """One check of a child: its pong, or none; whether it has ended for good; its figures if they were requested."""
+    """One check of a child: its pong, or none; whether it has ended for good or is being restarted; its figures if they were requested."""
 
     pong: Pong | None = None
     is_gone: bool = False
     figures: Mapping[str, float | int | str] | None = None
+    is_restarting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +123,8 @@ def decide(spec: ChildSpec, child: Child, seen: Seen, now_s: float) -> tuple[Chi
     if seen.is_gone:
         counted, is_loop = _restarted(spec, child, now_s)
         return (counted, ()) if is_loop else (counted, (Create("it had ended"),))
+    if seen.is_restarting and child.answered_at_s is not None:  # the restart is counted when the new process answers
+        return replace(child, born_at_s=now_s, answered_at_s=None), ()
     silent_since_s, timeout_s = (
         (child.born_at_s, spec.startup_timeout_s) if child.answered_at_s is None else (child.answered_at_s, spec.unresponsive_timeout_s)
     )
@@ -206,6 +209,9 @@ class ActorFactory(Protocol):
 
     async def is_gone(self, name: str) -> bool:
         """Whether nothing will ever answer under this name again unless it is created."""
+
+    async def is_restarting(self, name: str) -> bool:
+        """Whether the child is waiting for a new process."""
 
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
         """The child's figures, None if it did not answer."""
@@ -347,7 +353,9 @@ class Supervisor:
         try:
             pong = await self._actor_factory.ping(spec.name)
             if pong is None:
-                return Seen(is_gone=await self._actor_factory.is_gone(spec.name))
+                if await self._actor_factory.is_gone(spec.name):
+                    return Seen(is_gone=True)
+                return Seen(is_restarting=child.answered_at_s is not None and await self._actor_factory.is_restarting(spec.name))
             figures = await self._actor_factory.stats(spec.name) if spec.max_overdue_threads is not None else None
         except AgentRaftError:
             return Seen()

@@ -31,6 +31,7 @@ from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.telemetry import semantics
+from agentraft_ray.throttled_log import ThrottledWarning
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
 from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
@@ -156,6 +157,8 @@ class VerifierActor(RequestActor):
             open_store=open_store,
             observing=observing,
         )
+        message = "Verdicts are waiting because a verifier actor already works on %d of them. Raise the cluster setting verifiers."
+        self._jobs.on_full = partial(ThrottledWarning().log, message, chosen.slots)
         self._chosen = chosen
         self._peer = peer or ray_peer
         self._engines: ClusterEngines | None = None

@@ -495,6 +495,10 @@ class ClusterClient:
         self.forget(subscriber)
         return subscriber.subscription.accepted.result().created
 
+    async def adopt(self, fingerprints: list[bytes]) -> int:
+        """Resume the runs of these pipelines that have no owner, and return their number. May be called on any event loop."""
+        return sum(await self.background.wait(self._call_all("resume_all", fingerprints)))
+
     async def wake(self, run_id: str) -> None:
         """Resume a run that waits, or has no owner."""
         await self._client_for(run_id).call("resume", [run_id])
@@ -538,5 +542,5 @@ class ClusterClient:
     def _peer(self, name: str) -> Peer:
         return ray_session.peer(name)
 
-    async def _call_all(self, method: str) -> list[Any]:
-        return [await client.call(method) for client in self._coordinator_clients]
+    async def _call_all(self, method: str, *args: Any) -> list[Any]:
+        return [await client.call(method, *args) for client in self._coordinator_clients]

@@ -117,8 +117,12 @@ class Cluster(ClusterClient):
 
     @classmethod
     def auto(cls, **settings: Unpack[ClusterOptions]) -> Self:
-        """Join the deployment with this name if it is running, and launch it otherwise. A running deployment keeps its own settings."""
-        name = settings_of(**settings).name
+        """Join the deployment with this name if it is running, and launch it otherwise.
+
+        A running deployment keeps its own settings. A warning names the given settings that differ from them.
+        """
+        chosen = settings_of(**settings)
+        name = chosen.name
         owns_ray = ray_session.join_named()
         try:
             cluster = cls.connect(name=name) if ray_session.is_running(name) else cls._launch_or_join(name, settings)
@@ -127,6 +131,9 @@ class Cluster(ClusterClient):
                 ray_session.stop()
             raise
         cluster._owns_ray = cluster._owns_ray or owns_ray
+        if cluster._deployed is None and (ignored := chosen.differing(cluster._spec.launched_with)):
+            message = "Deployment %r is running with other values, so these settings are ignored: %s. Restart it or use another name."
+            _log.warning(message, name, ", ".join(ignored))
         return cluster
 
     @classmethod

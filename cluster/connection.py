@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from agentraft_ray.client.client import Client
-from agentraft_ray.client.coordinator import Submitted
+from agentraft_ray.client.coordinator import Submitted, background_result
 from agentraft_ray.cluster.client import ClusterClient, Subscriber
 from agentraft_ray.errors import StoreError
 from agentraft_ray.events import Event
@@ -87,7 +87,7 @@ class ClusterConnection:
             nonlocal work
             if work.done() and (work.cancelled() or work.exception() is not None):  # the cluster may be reachable again
                 _, work = await follow(None)
-            return await asyncio.shield(work)
+            return await background_result(work, run_id, self._compiled.plan.size)
 
         return Submitted(subscriber.subscription.accepted.result().created, lambda: _flushed(self.call(result()), relay))
 

@@ -95,6 +95,10 @@ class RayActorFactory:
         """See `ActorFactory.is_gone`."""
         return await runtime_threads.run(ray_calls.is_dead, name)
 
+    async def is_restarting(self, name: str) -> bool:
+        """See `ActorFactory.is_restarting`."""
+        return name in self._handles and await runtime_threads.run(ray_session.has_no_process, self._handles[name])
+
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
         """See `ActorFactory.stats`."""
         found: Mapping[str, float | int | str] | None = await self._call(name, "stats")
@@ -339,6 +343,7 @@ def coordinator_settings(settings: ClusterSettings) -> CoordinatorSettings:
         settings.max_runs,
         key.get_secret_value() if key is not None else "",
         limits,
+        settings.as_text(),
     )
 
 
@@ -526,6 +531,7 @@ class Deployment:
             name,
             place.role,
             max_restarts=settings.max_restarts,
+            startup_timeout_s=settings.startup_timeout_s,
             unresponsive_timeout_s=settings.worker_unresponsive_timeout_s if is_worker else settings.unresponsive_timeout_s,
             max_overdue_threads=_OVERDUE_THREADS_MAX if place.role == "worker" else None,
         )

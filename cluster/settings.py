@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 import tomllib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
 
 from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
+from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.redis_url import redact
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S, Limits
@@ -193,6 +194,18 @@ class ClusterSettings(LayeredSettings):
     def verifier_count(self) -> int:
         """Verifiers, where nothing is known of Ray's nodes."""
         return self.verifiers or 1
+
+    def as_text(self) -> dict[str, str]:
+        """Return the settings in a form that can be compared between programs. It includes secrets."""
+        key = self.encryption_key and self.encryption_key.get_secret_value()
+        directory = Path(self.directory or default_directory()).resolve()
+        resolved = {"directory": directory, "encryption_key": key, "max_group_workers": self.max_group_count}
+        return {name: str(value) for name, value in (dict(self) | resolved | {"verifiers": self.verifier_count}).items()}
+
+    def differing(self, other: Mapping[str, str]) -> list[str]:
+        """Return the names of the settings that were given explicitly and have another value in `other`, a result of `as_text`."""
+        own = self.as_text()
+        return sorted(name for name in self.model_fields_set if getattr(self, name) is not None and own[name] != other.get(name))
 
 
 class ClusterOptions(TypedDict, total=False):

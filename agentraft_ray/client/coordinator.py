@@ -3,27 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import functools
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 from agentraft_ray.client.batch import Batch
 from agentraft_ray.client.client import Client
 from agentraft_ray.client.subscriptions import undecided
-from agentraft_ray.errors import InvalidConfig, RunExpired
+from agentraft_ray.errors import InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
 from agentraft_ray.identity import check_run_id
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.result import RunResult
+from agentraft_ray.result import RunResult, error_result
 from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.runtime.event_loop import EventLoopThread
 from agentraft_ray.runtime.lending import waits_for_run
 from agentraft_ray.runtime.observers import EventHook, EventSink
 from agentraft_ray.runtime.run_log import run_id_of
 
-__all__ = ["BlockingRunHandle", "Coordinator", "ManagerConnection", "RunHandle", "Submitted"]
+__all__ = ["BlockingRunHandle", "Coordinator", "ManagerConnection", "RunHandle", "Submitted", "background_result"]
 
 T = TypeVar("T")
 Params = ParamSpec("Params")
@@ -36,6 +38,22 @@ class Submitted(NamedTuple):
 
     created: bool
     result: Callable[[], Awaitable[RunResult]]
+
+
+async def background_result(work: asyncio.Task[RunResult], run_id: str, steps_total: int) -> RunResult:
+    """Wait on any event loop for the task that follows a background run. If that task is cancelled, the result is waiting."""
+    started = time.perf_counter()
+    if not work.done() and work.get_loop() is asyncio.get_running_loop():
+        await asyncio.wait([work])
+    elif not work.done():
+        ended: concurrent.futures.Future[object] = concurrent.futures.Future()
+        ended.set_running_or_notify_cancel()  # so that it stays settable when the caller is cancelled
+        work.get_loop().call_soon_threadsafe(work.add_done_callback, ended.set_result)
+        await asyncio.wrap_future(ended)
+    if work.cancelled():
+        error = RunWaiting(f"run {run_id}: its coordinator was closed before the run had finished", run_id=run_id)
+        return error_result(run_id, error, steps_total, started)
+    return work.result()
 
 
 class ManagerConnection(Protocol):
@@ -345,7 +363,10 @@ class RunHandle:
         return f"RunHandle({self.run_id!r})"
 
     async def result(self) -> RunResult:
-        """Wait until the run has finished, also while it waits for a human or a verifier. Cancelling the call does not affect the run."""
+        """Wait until the run has finished, also while it waits for a human or a verifier. Cancelling the call does not affect the run.
+
+        If the coordinator is closed meanwhile, or the event loop of the run ends, the result is waiting. The next call recovers the run.
+        """
         with waits_for_run():
             if self._submitted is None:
                 coordinator = self.coordinator

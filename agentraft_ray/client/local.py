@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from agentraft_ray.client.client import Client
-from agentraft_ray.client.coordinator import Submitted
+from agentraft_ray.client.coordinator import Submitted, background_result
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
@@ -252,7 +252,21 @@ class LocalConnection:
         return await caller.result()
 
     async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
-        """See `ManagerConnection.submit`. A run that is already in the background is not followed twice."""
+        """See `ManagerConnection.submit`."""
+        created, work = await self._follow(run_id, task, budget, hook)
+
+        async def result() -> RunResult:
+            nonlocal work
+            if work.cancelled():  # by `close`, or at the end of its event loop
+                _, work = await self._follow(run_id, None, None, hook)
+            return await background_result(work, run_id, self._compiled.plan.size)
+
+        return Submitted(created, result)
+
+    async def _follow(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> tuple[bool, asyncio.Task[RunResult]]:
+        """Return whether the run was created, and the one task that waits for it in the background."""
         host = await self._open()
         submission, created = self._submission(host, run_id, task, budget, in_background=True), False
         work = host.background.get(run_id)
@@ -264,7 +278,7 @@ class LocalConnection:
             await asyncio.sleep(0)  # the task must have started before the event loop can shut down, or it would not release the run
         elif submission.task is not None:
             await self._client.logs.admit(run_id, submission.task, host.hosted.plan)  # raises for another task under this id
-        return Submitted(created, lambda: asyncio.shield(work))
+        return created, work
 
     def _submission(
         self, host: _Host, run_id: str, task: Task | None, budget: Budget | None, *, in_background: bool

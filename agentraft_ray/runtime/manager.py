@@ -14,7 +14,7 @@ import math
 import random
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from agentraft_ray.checkpoint.base import Admission, Answer, AnswerKind, AppendEntry, Command, RunMeta
@@ -691,11 +691,18 @@ class RunManager(Generic[P]):
 
     # --- orphans -------------------------------------------------------------------------------------------------------------
 
-    async def adopt_orphans(self, select: Callable[[str, RunMeta], bool] = lambda *_: True, *, watch_waiting: bool = False) -> Adoption:
+    async def adopt_orphans(
+        self,
+        select: Callable[[str, RunMeta], bool] = lambda *_: True,
+        *,
+        fingerprints: Collection[bytes] | None = None,
+        watch_waiting: bool = False,
+    ) -> Adoption:
         """Resume the unfinished runs whose owner has no lease. Runs that wait for an operator and incomplete forks are skipped.
 
         Args:
             select: Returns whether to consider a run.
+            fingerprints: The pipelines whose runs are adopted. None means all.
             watch_waiting: Whether to also watch waiting runs that have a live owner, and continue them when they receive a command.
 
         Raises:
@@ -713,14 +720,16 @@ class RunManager(Generic[P]):
                     alive[owner] = await self.store.lease_alive(owner)
                 if not alive[owner] or (watch_waiting and meta.status == "parked"):
                     free.append((run_id, meta))
-            wanted = await asyncio.gather(*(self._is_adoptable(run_id, meta) for run_id, meta in free))
+            wanted = await asyncio.gather(*(self._is_adoptable(run_id, meta, fingerprints) for run_id, meta in free))
             adopted = [run_id for (run_id, _), is_wanted in zip(free, wanted, strict=True) if is_wanted]
             count += self.recover(adopted, passive=watch_waiting)
         return Adoption(count, {owner for owner, is_alive in alive.items() if is_alive})
 
-    async def _is_adoptable(self, run_id: str, meta: RunMeta) -> bool:
+    async def _is_adoptable(self, run_id: str, meta: RunMeta, fingerprints: Collection[bytes] | None) -> bool:
         with contextlib.suppress(LogCorrupted, RunNotFound, RunExpired):  # reported when the run is restored
             if is_partial((await self.logs.first_record(run_id)).forked_from, meta):
+                return False
+            if fingerprints is not None and (await self.logs.admitted_plan(run_id)).fingerprint not in fingerprints:
                 return False
             if meta.status == "parked":
                 record = await self.logs.record(run_id, meta.index - 1)

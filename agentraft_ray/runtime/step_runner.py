@@ -12,7 +12,7 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol, Self, TypeVar
 
@@ -461,7 +461,7 @@ class TaskPool:
     """The jobs of one host and the tasks that do them.
 
     With `slots`, at most so many at a time; the others wait in order. A job that waits for another run, which has its own limits, takes no
-    slot meanwhile (`leave_slot`, `take_slot`).
+    slot meanwhile (`leave_slot`, `take_slot`). `on_full` is called when a job has to wait for a slot.
     """
 
     def __init__(self, host: JobHost, slots: int | None = None) -> None:
@@ -474,6 +474,7 @@ class TaskPool:
         self._watch = WatchedLoop(lambda: bool(self._workers), self._running)
         self._is_watching = False
         self.done = 0
+        self.on_full: Callable[[], None] = lambda: None
 
     @property
     def queued(self) -> int:
@@ -501,6 +502,8 @@ class TaskPool:
             if not self._is_watching:
                 self._is_watching = True
                 self._watch.watch()
+        elif self._queue and self._next is None:
+            self.on_full()
 
     def leave_slot(self) -> None:
         """A job waits for another run."""

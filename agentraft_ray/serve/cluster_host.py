@@ -29,7 +29,7 @@ _log = logging.getLogger("agentraft_ray")
 class ClusterHost:
     """See `Host`. `coordinators` = what may be submitted, by name.
 
-    If there are any, the cluster resumes the runs without an owner when the host opens, and then every `adopt_s` seconds.
+    The cluster resumes their runs without an owner when the host opens, and then every `adopt_s` seconds.
     """
 
     def __init__(self, cluster: Cluster, client: Client, coordinators: Mapping[str, Coordinator], *, adopt_s: float = 15.0) -> None:
@@ -45,9 +45,10 @@ class ClusterHost:
             self._adopter = asyncio.create_task(self._keep_adopting(), name="adopting runs")
 
     async def _keep_adopting(self) -> None:
+        fingerprints = [one.compiled.plan.fingerprint for one in self._coordinators.values()]
         while True:
             try:
-                await runtime_threads.run(self._cluster.resume_all)
+                await self._cluster.adopt(fingerprints)
             except AgentRaftError as error:
                 _log.warning("Could not resume runs without an owner; retrying in %g s: %s", self._adopt_s, error)
             await asyncio.sleep(self._adopt_s)

@@ -470,9 +470,9 @@ class LocalCluster:
     def actor(self, name: str) -> Any:
         return self.incarnations[name].actor
 
-    async def resume_all(self, name: str) -> int:
+    async def resume_all(self, name: str, fingerprints: list[bytes] | None = None) -> int:
         """Call `resume_all` inside the actor's incarnation, so that the tasks and timers that it starts end with the actor."""
-        count: int = await self.within(self.incarnations[name], self.actor(name).resume_all())
+        count: int = await self.within(self.incarnations[name], self.actor(name).resume_all(fingerprints))
         return count
 
     def coordinator_of(self, run_id: str) -> str:

@@ -24,7 +24,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.client.coordinator import Coordinator
-from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import Cluster, ray_session
 from agentraft_ray.cluster.client import CoordinatorClient, Subscription
 from agentraft_ray.cluster.deployment import coordinator_settings
 from agentraft_ray.cluster.settings import settings_of
@@ -307,3 +307,28 @@ pool.submit(work)
 def test_a_cluster_that_is_left_open_is_closed_when_no_thread_of_the_program_works_any_more() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert (done.stdout.split(), done.stderr) == (["worked"] * 3 + ["closed"], "")
+
+
+async def test_handle_that_is_awaited_while_its_coordinator_closes_gives_a_waiting_result() -> None:
+    with cluster_of(FakeCoordinator()) as cluster:
+        async with asyncio.timeout(WAIT_S):
+            async with coordinator_of(cluster) as coordinator:
+                handle = await coordinator.submit(Task("goal", id="run"))
+                result = asyncio.create_task(handle.result())
+                await asyncio.sleep(0)
+            assert (await result).status == "waiting"
+
+
+def test_auto_names_the_settings_that_a_running_deployment_does_not_have(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    running = coordinator_settings(settings_of(workers=2, max_runs=7, store="redis://:secret@store:1"))
+    monkeypatch.setattr(ray_session, "join_named", lambda: False)
+    monkeypatch.setattr(ray_session, "is_running", lambda _: True)
+    monkeypatch.setattr(Cluster, "connect", lambda name: Cluster(running, None, owns_ray=False))
+    Cluster.auto(workers=2, verifiers=None, coordinators=1).close()
+    assert not caplog.messages
+    monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
+    Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=").close()
+    [message] = caplog.messages
+    assert "are ignored: encryption_key, max_runs, store." in message

@@ -406,6 +406,31 @@ async def test_runs_of_a_cluster_that_was_lost_a_moment_ago_are_resumed_when_its
     await successor.check("run")
 
 
+@pytest.mark.parametrize("is_lease_alive", [False, True])
+async def test_only_runs_of_the_given_pipelines_are_adopted(start: Start, is_lease_alive: bool) -> None:
+    lost = await start(limits=replace(LIMITS, lease_ttl_s=600.0))
+    client, gates = await lost.client(), Gates()
+    offered = client.host([gates.step("a")])
+    await client.submit(offered, "offered")
+    await client.submit(client.host([gates.step("b")]), "foreign")
+    await client.close()
+    owner = lost.actor(COORDINATOR).owner.id
+    for name in (COORDINATOR, *lost.workers):
+        lost.kill(name, again=False)
+    successor = await start(cluster_id="c2")
+    actor = successor.actor(COORDINATOR)
+    actor.shards._lease_ttl_s = 0.0
+    if is_lease_alive:
+        assert await successor.resume_all(COORDINATOR, [offered.plan.fingerprint]) == 0
+        await actor.store.revoke_lease(owner)
+    else:
+        await successor.resume_all(COORDINATOR, [])
+        await actor.store.revoke_lease(owner)
+        await successor.resume_all(COORDINATOR, [offered.plan.fingerprint])
+    await until(lambda: "offered" in actor.manager.runs, "the run is adopted")
+    assert not actor.manager.holds("foreign")
+
+
 async def test_a_cluster_whose_coordinator_is_restarted_keeps_its_runs_though_another_one_has_looked_for_lost_ones(start: Start) -> None:
     living = await start(name="living", cluster_id="c1")
     other = await start(name="other", cluster_id="c2")

@@ -352,7 +352,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
         "lease_ttl_s": Reaches(7.0, lambda deployed: deployed._spec.limits.lease_ttl_s),
         "isolated_keys": Reaches(("TOKEN",), isolated_keys),
-        "startup_timeout_s": ShownBy("ray/test_nodes.py", "test_resources_that_no_node_has_are_refused_with_what_is_missing"),
+        "startup_timeout_s": Reaches(700.0, lambda deployed: children(deployed, "worker")[0].startup_timeout_s),
         "unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "coordinator")[0].unresponsive_timeout_s),
         "worker_unresponsive_timeout_s": Reaches(7.0, lambda deployed: children(deployed, "worker")[0].unresponsive_timeout_s),
         "max_restarts": Reaches(7, lambda deployed: children(deployed, "worker")[0].max_restarts),
@@ -538,14 +538,16 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     calls = []
 
     class Unreliable:
-        def resume_all(self) -> int:
-            calls.append(None)
+        async def adopt(self, fingerprints: list[bytes]) -> int:
+            calls.append(fingerprints)
             raise StoreUnavailable("unavailable", url="")
 
-    host = ClusterHost(Unreliable(), None, {"pipeline": None}, adopt_s=0.001)  # type: ignore[arg-type, dict-item]
+    offered = wrap(Pipeline([fresh]), store="memory")
+    host = ClusterHost(Unreliable(), offered.client, {"pipeline": offered}, adopt_s=0.001)  # type: ignore[arg-type]
     await host.open()
     await until(lambda: len(calls) >= 3, "three sweeps")
     await host.close()
+    assert calls[0] == [offered.compiled.plan.fingerprint]
 
 
 def test_retention_variable_applies_beside_other_limits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -152,6 +152,7 @@ class ActorFactory:
         self.waits: list[float] = []
         self.refuses: set[str] = set()
         self.crashes: set[str] = set()
+        self.restarting: set[str] = set()
 
     def clock(self) -> float:
         return self.now_s
@@ -181,6 +182,9 @@ class ActorFactory:
 
     async def is_gone(self, name: str) -> bool:
         return name not in self.alive
+
+    async def is_restarting(self, name: str) -> bool:
+        return name in self.restarting
 
     async def stats(self, name: str) -> Mapping[str, float | int | str] | None:
         return self.figures
@@ -234,6 +238,19 @@ async def test_a_restart_by_ray_is_noticed_and_only_counted() -> None:
     assert home.kinds() == ["created", "started", "restarted"]
     assert home.events[-1].restarts == 1
     assert [verb for verb, _ in home.actor_factory.calls] == ["create"]
+
+
+@pytest.mark.parametrize(("silent_s", "kinds"), [(29, ["restarted"]), (31, ["killed", "restarted"])])
+async def test_child_that_ray_is_restarting_gets_the_startup_timeout(silent_s: int, kinds: list[str]) -> None:
+    home = Home(SPEC)
+    await home.supervisor.start()
+    home.actor_factory.alive["w"] = None
+    home.actor_factory.restarting.add("w")
+    await home.rounds(silent_s)
+    home.actor_factory.live("w")
+    await home.rounds(1)
+    assert home.kinds()[2:] == kinds
+    assert home.events[-1].restarts == 1
 
 
 async def test_a_silent_child_is_killed_once_and_a_new_one_takes_its_place() -> None:

@@ -163,6 +163,28 @@ async def test_verdicts_are_bounded_in_number_and_can_be_called_off() -> None:
         assert verdict(await here.reply(request.ticket)).passed
 
 
+async def test_verifier_warns_once_when_verdicts_queue(caplog: pytest.LogCaptureFixture) -> None:
+    begun = []
+
+    async def waits(request: VerifyInput) -> Any:
+        begun.append(request)
+        await opened.wait()
+        return VerificationResult.ok()
+
+    opened, here = asyncio.Event(), await client(By(waits), slots=2)
+    requests = [here.judge() for _ in range(5)]
+    await here.exchange(*requests[:2])
+    await until(lambda: len(begun) == 2, "both slots are taken")
+    assert not caplog.messages
+    await here.exchange(*requests[2:])
+    await until(lambda: bool(caplog.messages), "the warning")
+    opened.set()
+    for request in requests:
+        assert verdict(await here.reply(request.ticket)).passed
+    [message] = caplog.messages
+    assert "setting verifiers" in message
+
+
 async def test_an_unknown_definition_is_asked_for() -> None:
     of = compiled(STEPS)
     here = Client(verifier(of), of)

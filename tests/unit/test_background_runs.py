@@ -8,6 +8,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.client import Client
+from agentraft_ray.client.coordinator import RunHandle
 from agentraft_ray.protocol.machine import RunMachine
 from agentraft_ray.protocol.records import RunParked
 from agentraft_ray.runtime.run_log import append_entry
@@ -138,3 +139,49 @@ async def test_a_drained_run_that_is_recovered_continues_at_once() -> None:
         gated.calls.append(("", ""))
         async with wrap(pipeline, store=gated.store, limits=QUICK) as second:
             assert (await (await second.recover("r")).result()).success
+
+
+async def test_handle_that_is_awaited_during_close_gives_a_waiting_result() -> None:
+    gated = Gated()
+    async with asyncio.timeout(20):
+        async with gated.coordinator as coordinator:
+            handle = await coordinator.submit(Task("t", id="r"))
+            result = asyncio.create_task(handle.result())
+            await asyncio.sleep(0)
+            await gated.waiting("r")
+        assert (await result).status == "waiting"
+
+
+def test_handle_outlives_the_event_loop_that_submitted_its_run() -> None:
+    gated = Gated()
+
+    async def submit() -> RunHandle:
+        handle = await gated.coordinator.submit(Task("t", id="r"))
+        await gated.waiting("r")
+        return handle
+
+    async def finish() -> bool:
+        async with asyncio.timeout(20), gated.coordinator:
+            await handle.approve("publish")
+            return (await handle.result()).success
+
+    handle = asyncio.run(submit())
+    assert asyncio.run(finish())
+    assert gated.calls == [("r", "draft"), ("r", "publish")]
+
+
+async def test_handle_is_awaited_on_another_event_loop() -> None:
+    gated = Gated()
+
+    async def finish() -> bool:
+        async with asyncio.timeout(20), gated.coordinator:
+            result = asyncio.create_task(handle.result())
+            await asyncio.sleep(0)
+            await handle.approve("publish")
+            return (await result).success
+
+    async with asyncio.timeout(20), gated.coordinator as coordinator:
+        handle = await coordinator.submit(Task("t", id="r"))
+        await gated.waiting("r")
+        assert await asyncio.to_thread(asyncio.run, finish())
+    assert (await gated.client.audit("r")).owners == 1
