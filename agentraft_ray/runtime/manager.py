@@ -648,11 +648,13 @@ class RunManager(Generic[P]):
                 raise result
 
     async def _take_commands(self, run_id: str) -> None:
-        self._take(run_id, await self.store.inbox(run_id))
+        run = self.runs.get(run_id)
+        self._take(run, await self.store.inbox(run_id))
 
-    def _take(self, run_id: str, commands: Sequence[Command]) -> None:
-        if commands:
-            self.appends.after(self.scheduler.take, run_id, commands)
+    def _take(self, run: ManagedRun[P] | None, commands: Sequence[Command]) -> None:
+        """Pass on commands that were read during this epoch of the run. A later epoch reads the inbox itself."""
+        if commands and run is not None and not run.is_gone:
+            self.appends.after(self.scheduler.take, run.run_id, commands)
 
     async def _check_quietly(self, run_id: str) -> None:
         with contextlib.suppress(StoreError):  # the next sweep finds the commands
@@ -661,9 +663,10 @@ class RunManager(Generic[P]):
     async def _check_all(self) -> None:
         run_ids = list(self.runs)
         for start in range(0, len(run_ids), _CHUNK):
-            for run_id, commands in (await self.store.inboxes(run_ids[start : start + _CHUNK])).items():
-                self._take(run_id, commands)
-            await self._check_owners(run_ids[start : start + _CHUNK])
+            runs = {run_id: self.runs.get(run_id) for run_id in run_ids[start : start + _CHUNK]}
+            for run_id, commands in (await self.store.inboxes(list(runs))).items():
+                self._take(runs[run_id], commands)
+            await self._check_owners(runs)
             await asyncio.sleep(0)  # a store in memory never yields
 
     async def _check_owners(self, run_ids: Iterable[str]) -> None:

@@ -11,9 +11,12 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, Step, StepContext, Task
 from agentraft_ray.api import pipeline_factory
+from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreUnavailable
+from agentraft_ray.protocol.records import CommandTaken
+from agentraft_ray.runtime.commands import wake_command
 from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.runtime.executor import LocalExecutor
 from agentraft_ray.runtime.lease import Owner
@@ -139,3 +142,22 @@ async def test_wait_is_reported_when_the_inboxes_cannot_be_read(service: Service
     monkeypatch.setattr(service.store, "inboxes", fail)
     await service.wait_for_approval()
     assert service.manager.runs["r"].is_reported
+
+
+async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    manager, inbox = service.manager, service.store.inbox
+
+    async def reply_after_a_restart(run_id: str) -> list[Command]:
+        monkeypatch.undo()
+        service.store.table.push_command(run_id, wake_command())
+        commands = await inbox(run_id)
+        manager.scheduler.take(run_id, commands)
+        await until(lambda: not service.row.inbox)
+        manager.restart(run_id)
+        await until(lambda: run_id in manager.runs)
+        return commands
+
+    monkeypatch.setattr(service.store, "inbox", reply_after_a_restart)
+    await manager.deliver(["r"])
+    await service.wait_for_approval()
+    assert sum(isinstance(record, CommandTaken) for record, _ in await service.client.logs.records("r")) == 1

@@ -52,7 +52,7 @@ class Checkers:
         stands = tuple(records[entry.index : entry.index + len(entry.records)]) == entry.records
         if answer.kind is AnswerKind.APPENDED and not stands:
             raise Violation("acknowledged means written", f"{entry.run_id}: records of {entry.token} are not in the log")
-        is_last = entry.index + len(entry.records) == len(records)
+        is_last = entry.new_head == log.head  # after a failover, equal records can follow a different history
         if answer.kind is not AnswerKind.APPENDED and stands and is_last and log.owner == entry.token:
             raise Violation("one answer per append", f"{entry.run_id}: a retry was refused as {answer.kind} and stands in the log")
 

@@ -71,15 +71,13 @@ class Operators:
         self._accepted.add(run)
 
     def notice_failure(self, run: str) -> None:
-        """Resume a run that its coordinator has reported as failed."""
+        """Resume a run that its coordinator has reported as failed, until a coordinator has taken it. The lease keeps others away."""
         self._failed.add(run)
 
     def _resume(self, log: LogModel) -> None:
         node = self._any_node()
         if node is not None and (self.world.healed or self.world.rng.random() < 0.3):
             self.world.seen["operator resumes"] += 1
-            if self.world.healed:
-                self._failed.discard(log.run)
             node.submit(RunRequest(log.run, None, restart=True))
 
     def _needs_resuming(self, log: LogModel) -> bool:
@@ -130,6 +128,8 @@ class Operators:
         for wait in log.parked or ():
             if wait.kind == "approval" and wait.detail.endswith(" before it runs") and ": " not in wait.detail:  # not a child's
                 self._decide(log, log.step_named(wait.detail.removesuffix(" before it runs")), b"")
+        if any(node.is_up and log.run in node.manager.runs for node in world.nodes) and world.healed:
+            self._failed.discard(log.run)
         if log.run in self._failed or (log.parked is not None and (self._needs_resuming(log) or world.chance("parked_run_moved"))):
             self._resume(log)
 

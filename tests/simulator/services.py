@@ -57,6 +57,7 @@ class Services:
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> when it is back
         self._verdicts = 0
+        self._disowned: list[tuple[str, Call]] = []
         self._overdue: dict[tuple[str, int], Callable[[], None]] = {}  # lost verdicts, which turn up when their step runs again
         # Verdicts that are awaited. Who asks is part of a question: a new owner need not know what an earlier one was told.
         self._asked: dict[tuple[str, Call], list[tuple[object, ...]]] = {}
@@ -209,6 +210,16 @@ class Services:
         for of, call in list(self._running):
             if of == run and call.token != token:
                 self._closed(of, call)
+                self._disowned.append((of, call))
+        if self.world.healed:
+            self.report_disowned()
+
+    def report_disowned(self) -> None:
+        """Tell previous owners that their workers have dropped their calls. This is delayed until the faults end."""
+        for run, call in self._disowned:
+            node = next(node for node in self.world.nodes if call.token.owner.startswith(f"{node.name}."))
+            node.deliver(run, WorkerLost(call))
+        self._disowned = []
 
     # --- verifiers ---------------------------------------------------------------------------------------------------------
 

@@ -170,6 +170,7 @@ class World:
         self.store.heal()
         for node in self.nodes:
             node.heal()
+        self.services.report_disowned()
 
     def _stop_if_over(self) -> None:
         if self.clock.elapsed_s > SAFETY_S + LIVENESS_S or all(self._is_over(scenario.run_id) for scenario in self.scenarios):
