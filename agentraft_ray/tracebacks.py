@@ -34,10 +34,11 @@ _REMOTE_FRAME = re.compile(r'^ *File "([^"\n]+)", line (\d+), in (.+)$', re.MULT
 _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9+.-]{1,30}://)([^\s\"'<>]+)")
 _SECRET_NAME = re.compile(r"pass|pwd|key|token|secret|sig|auth|credential", re.IGNORECASE)
 _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
-# The errors and waiting reasons that quote a verdict, up to the point where the quote begins.
+# The errors and waiting reasons that quote a verdict or a question, up to the point where the quote begins.
 _VERDICT = re.compile(
     r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
-    r"|the verifier abstained|the step insists on it|was blocked and did not run)[:.] .*",
+    r"|the verifier abstained|the step insists on it|was blocked and did not run|^answer:[^:]*|^step .{1,300}? asks)"
+    r"(?:[:.] | ['\"]).*",
     re.DOTALL,
 )
 
@@ -82,7 +83,7 @@ def without_secrets(text: str) -> str:
 
 
 def without_verdicts(text: str) -> str:
-    """Return `text` up to the first verdict that it quotes. Log lines use this, because a verdict names values of the output."""
+    """Return `text` up to the first verdict or question that it quotes. Log lines use this, because both can contain user data."""
     return _VERDICT.sub(r"\1", text)
 
 

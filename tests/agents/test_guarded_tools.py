@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import logging
 import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -365,3 +366,17 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
 def test_whole_agent_adapter_rejects_a_guard() -> None:
     with pytest.raises(InvalidConfig, match=r"smolagents\(\) does not support guard="):
         agents.smolagents(lambda: None, guard=Guard())  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(("on_undecided", "line"), [("ask", "waits for answer:support"), ("fail", "step 'support' asks")])
+async def test_log_lines_omit_the_arguments_of_an_approval(on_undecided: Any, line: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "agentraft_ray")
+
+    def refund(amount: float) -> str:
+        return "paid"
+
+    step = step_for("pydantic_ai", Model(refunds(7.0625)), [refund], Guard(effects=[refund]), approve=True)
+    async with wrap(Pipeline([Step("support", step)]), store="memory", on_undecided=on_undecided) as coordinator:
+        assert "7.0625" in str((await coordinator.run(TASK)).to_dict())
+    assert line in caplog.text
+    assert "7.0625" not in caplog.text
