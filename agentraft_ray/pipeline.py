@@ -90,7 +90,7 @@ class _Keyed(Protocol[*Ts, T_co]):
     def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
 
 
-class Journal(Protocol):
+class JournalOperations(Protocol):
     """The operations that a step's context delegates to the runtime. `StepContext` documents them and declares their result types."""
 
     def call(
@@ -104,6 +104,7 @@ class Journal(Protocol):
         name: str | None,
         key: str | None,
         on_outage: str,
+        kind: str,
     ) -> Any: ...
 
     def once(
@@ -119,7 +120,7 @@ class AttemptHost(Protocol):
     """The runtime's side of one attempt at a step."""
 
     @property
-    def journal(self) -> Journal:
+    def journal(self) -> JournalOperations:
         """The journal of the attempt."""
 
     def note_cost(self, cost: Cost) -> None:

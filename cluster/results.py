@@ -13,7 +13,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 from typing import Any
 
 from agentraft_ray.actors.rpc.messages import Outcome
-from agentraft_ray.client.window import Window
+from agentraft_ray.client.window import SubmissionWindow
 from agentraft_ray.cluster.client import CLOSED, ClusterClient, Subscriber
 from agentraft_ray.cluster.progress import Progress, ProgressLine, Tally
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
@@ -51,7 +51,7 @@ class Results:
         self._cluster = cluster
         self._compiled = compiled
         self._tasks = tasks
-        self._window = Window(max_concurrency)
+        self._window = SubmissionWindow(max_concurrency)
         self._tally = Tally(len(tasks) if isinstance(tasks, Sized) else None)
         self._report = ProgressLine() if progress is True else progress or None
         self._under_way = 0

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
-from agentraft_ray.agents.transcript import ModelView, Transcript, by_name, tool_trace
+from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
 from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
@@ -137,7 +137,7 @@ class AgentRun:
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
-        self.transcript = Transcript(self.journal.execution.arguments)
+        self.transcript = ConversationRecorder(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         self._shared = _Shared(state, frozenset(effects).union(() if guard is None else guard.effects), frozenset(repeatable), guard)
         self._tool_lock = ToolLock()

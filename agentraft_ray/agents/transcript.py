@@ -9,7 +9,7 @@ from typing import Any, Literal, NamedTuple
 from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.trace import TraceKind
 
-__all__ = ["Message", "ModelView", "Response", "Transcript", "by_name", "text_of", "tool_trace"]
+__all__ = ["ConversationRecorder", "Message", "ModelView", "Response", "by_name", "text_of", "tool_trace"]
 
 Message = tuple[Literal["system", "user", "assistant"], str]
 """The role and text of a message. The text of an assistant's message is not read."""
@@ -32,7 +32,7 @@ class ModelView(NamedTuple):
     response: Callable[[Any], Response]
 
 
-class Transcript:
+class ConversationRecorder:
     """Finds the messages that are new in each model call of one agent run, at a cost that does not grow with the conversation.
 
     Attributes:

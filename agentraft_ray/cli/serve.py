@@ -16,7 +16,7 @@ from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster.settings import ClusterSettings
-    from agentraft_ray.serve.server import Address
+    from agentraft_ray.serve.server import ListenAddress
 
 __all__ = ["monitor", "serve"]
 
@@ -119,7 +119,7 @@ def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) ->
 
     with TemporaryDirectory(prefix="agentraft-") as private:
 
-        def ready(address: Address) -> None:
+        def ready(address: ListenAddress) -> None:
             _ready(printer, address)
             if opens:
                 webbrowser.open(_way_to(address, Path(private)))
@@ -127,7 +127,7 @@ def monitor(port: int, opens: bool, printer: Printer, place: ClusterSettings) ->
         run(settings, opened_here(settings, place), ready)
 
 
-def _ready(printer: Printer, address: Address) -> None:
+def _ready(printer: Printer, address: ListenAddress) -> None:
     if printer.as_json:
         printer.document({"url": address.url} | ({"token": address.token} if address.token else {}))
     else:
@@ -135,7 +135,7 @@ def _ready(printer: Printer, address: Address) -> None:
     sys.stdout.flush()
 
 
-def _way_to(address: Address, private: Path) -> str:
+def _way_to(address: ListenAddress, private: Path) -> str:
     """A page that leads to the monitor: everybody on this machine can read how a browser was called, but not what is in that folder."""
     page = private / "monitor.html"
     page.write_text(f'<!doctype html><meta charset="utf-8"><meta http-equiv="refresh" content="0; url={address.link}">')

@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 
-from agentraft_ray.client.window import Window
+from agentraft_ray.client.window import SubmissionWindow
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.pipeline import Task
 from agentraft_ray.protocol.records import needs_people
@@ -43,7 +43,7 @@ class Batch:
     ) -> None:
         self._drive = drive
         self._undecided = undecided
-        self._window = Window(max_concurrency)
+        self._window = SubmissionWindow(max_concurrency)
         self._retry_s = retry_s
         self._stop = stop or asyncio.Event()
         self._on_waiting = on_waiting

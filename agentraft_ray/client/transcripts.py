@@ -153,7 +153,7 @@ class _StepLog(Attempts):
             case CallRecorded() if record.step == self.step:
                 self._note_call(state.index, record)
             case OutputProposed() if record.step == self.step:
-                verdict = record.certificate and verdict_view(record.certificate)
+                verdict = None if record.certificate is None else verdict_view(record.certificate)
                 self.outcomes[record.attempt] = _Outcome(verdict=verdict, output_position=state.index)
             case StepCommitted(certificate=certificate) if certificate.step == self.step:
                 self.outcomes[certificate.attempt] = _Outcome("committed", verdict_view(certificate), output_position=state.index)

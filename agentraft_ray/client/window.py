@@ -5,12 +5,12 @@ from __future__ import annotations
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.throttled_log import ThrottledWarning
 
-__all__ = ["Window"]
+__all__ = ["SubmissionWindow"]
 
 _DEFAULT_SIZE = 1_000
 
 
-class Window:
+class SubmissionWindow:
     """A limit of `max_concurrency` runs. None selects the default limit, and logs a warning when that is reached.
 
     Raises:

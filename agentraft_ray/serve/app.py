@@ -24,7 +24,7 @@ from agentraft_ray import __version__
 from agentraft_ray.cluster.settings import made
 from agentraft_ray.cluster.stores import settings_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.serve.guard import SPARING, Guard
+from agentraft_ray.serve.guard import SPARING, RequestGuard
 from agentraft_ray.serve.mcp_endpoint import PATH, McpEndpoint
 from agentraft_ray.serve.routes import run_router, store_router, stream_router
 from agentraft_ray.serve.schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
@@ -84,7 +84,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         app.router.routes.append(Route(PATH, McpEndpoint(app)))
     _add_pages(app)
     _add_errors(app)
-    app.add_middleware(Guard, settings=settings, tokens=tokens)
+    app.add_middleware(RequestGuard, settings=settings, tokens=tokens)
     document = app.openapi
 
     def openapi() -> dict[str, Any]:

@@ -17,7 +17,7 @@ from agentraft_ray.serve.auth import VISITOR, Principal, Tokens
 from agentraft_ray.serve.schemas import PROBLEM_JSON, Refusal, encoded
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
-__all__ = ["SPARING", "Guard", "Rates", "RequestSlots", "Shares", "room_for"]
+__all__ = ["SPARING", "Rates", "RequestGuard", "RequestSlots", "Shares", "room_for"]
 
 _BODY_TIMEOUT_S = 30.0
 _BURST_S = 2.0  # a client may send the requests of this many seconds together
@@ -45,7 +45,7 @@ _HEADERS = (
 )
 
 
-class Guard:
+class RequestGuard:
     """Wraps the application. Requests to ``/v1/`` need a token; the monitor's files do not."""
 
     def __init__(self, app: App, settings: ServeSettings, tokens: Tokens) -> None:

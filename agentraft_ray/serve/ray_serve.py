@@ -16,7 +16,7 @@ from agentraft_ray.cluster.settings import ClusterSettings
 from agentraft_ray.cluster.signals import wait_for_stop_signal
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.cluster_host import opened_on_cluster
-from agentraft_ray.serve.server import Address
+from agentraft_ray.serve.server import ListenAddress
 from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of, with_token
 
 __all__ = ["deployment", "run"]
@@ -42,7 +42,7 @@ def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int
     ).bind()
 
 
-def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[Address], None]) -> None:
+def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[ListenAddress], None]) -> None:
     """Serve on the cluster until Ctrl-C or SIGTERM; `ready` gets the address. A Ray Serve that runs there already keeps its address, and
     its other applications. Raises as `deployment` and `Cluster.auto` do.
     """
@@ -58,7 +58,7 @@ def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[Addres
         serve.start(http_options={"host": settings.host, "port": settings.port})
         try:
             serve.run(application, name=_APPLICATION, route_prefix="/")
-            ready(Address(_get_global_client().root_url, token))
+            ready(ListenAddress(_get_global_client().root_url, token))
             wait_for_stop_signal()
         finally:
             if is_shared:

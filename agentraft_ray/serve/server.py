@@ -32,7 +32,7 @@ from agentraft_ray.serve.guard import SPARING, Rates, room_for
 from agentraft_ray.serve.services import Opening, Services
 from agentraft_ray.serve.settings import ServeSettings, with_token
 
-__all__ = ["Address", "Connection", "Connections", "Server", "Waiting", "listening", "raise_files_limit", "run", "serving"]
+__all__ = ["Connections", "HttpConnection", "ListenAddress", "Server", "Waiting", "listening", "raise_files_limit", "run", "serving"]
 
 _DRAIN_S = 10
 _BACKLOG = 2_048
@@ -79,9 +79,9 @@ class Server(uvicorn.Server):
         self._connections.close()
         await super().shutdown(sockets)
 
-    def _connection(self, waiting: Waiting) -> Connection:
+    def _connection(self, waiting: Waiting) -> HttpConnection:
         client_timeout_s = self._services.settings.client_timeout_s
-        return Connection(waiting, client_timeout_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
+        return HttpConnection(waiting, client_timeout_s, config=self.config, server_state=self.server_state, app_state=self.lifespan.state)
 
     def stop(self) -> None:
         """Stop accepting requests; streams end, and requests in progress are answered."""
@@ -119,7 +119,7 @@ def listening(host: str, port: int) -> socket.socket:
 
 
 @dataclass(frozen=True, slots=True)
-class Address:
+class ListenAddress:
     """Where a server is reached. `token` = the one that was made for it when it started, "" where its settings name tokens."""
 
     url: str
@@ -131,7 +131,7 @@ class Address:
         return f"{self.url}/#token={self.token}" if self.token else self.url
 
 
-def run(settings: ServeSettings, opening: Opening, ready: Callable[[Address], None]) -> None:
+def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddress], None]) -> None:
     """Serve until Ctrl-C or SIGTERM; `ready` gets the address. Raises InvalidConfig, and any error of opening the services."""
     raise_files_limit()
     settings, token = with_token(settings)
@@ -140,20 +140,20 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[Address], No
     async def main() -> None:
         with listening(settings.host, settings.port) as found:
             async with _served(app, opening, found, heeds_signals=True) as work:
-                ready(Address(_url(settings.host, found), token))
+                ready(ListenAddress(_url(settings.host, found), token))
                 await work
 
     asyncio.run(main())
 
 
 @asynccontextmanager
-async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[Address]:
+async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[ListenAddress]:
     """Serve on a free port of loopback, on the running loop, during the context."""
     settings, token = with_token(settings)
     app = create_app(settings, opening)
     with listening("127.0.0.1", 0) as found:
         async with _served(app, opening, found, heeds_signals=False):
-            yield Address(_url("127.0.0.1", found), token)
+            yield ListenAddress(_url("127.0.0.1", found), token)
 
 
 @asynccontextmanager
@@ -193,7 +193,7 @@ def raise_files_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-class Connection(H11Protocol):
+class HttpConnection(H11Protocol):
     """One connection. It is closed when for `client_timeout_s` seconds a request does not arrive whole, or nothing of an answer is read."""
 
     def __init__(self, waiting: Waiting, client_timeout_s: float, **words: Any) -> None:
@@ -314,7 +314,7 @@ class PendingConnection:
             self._deadline.cancel()
 
     def close_now(self) -> None:
-        """See `Connection.close_now`."""
+        """See `HttpConnection.close_now`."""
         self.leave()
         self.socket.close()
 
@@ -323,16 +323,16 @@ class Waiting:
     """The connections without a request. To lose one first are those who have shown no token, and of these the address with the most."""
 
     def __init__(self) -> None:
-        self._places: dict[tuple[bool, str], OrderedDict[Connection | PendingConnection, None]] = {}
-        self._place_of: dict[Connection | PendingConnection, tuple[bool, str]] = {}
+        self._places: dict[tuple[bool, str], OrderedDict[HttpConnection | PendingConnection, None]] = {}
+        self._place_of: dict[HttpConnection | PendingConnection, tuple[bool, str]] = {}
 
-    def add(self, connection: Connection | PendingConnection) -> None:
+    def add(self, connection: HttpConnection | PendingConnection) -> None:
         """It waits for a request from now on."""
         if connection not in self._place_of:
             place = self._place_of[connection] = (not connection.is_known, connection.address)
             self._places.setdefault(place, OrderedDict())[connection] = None
 
-    def discard(self, connection: Connection | PendingConnection) -> None:
+    def discard(self, connection: HttpConnection | PendingConnection) -> None:
         """It does not any more."""
         place = self._place_of.pop(connection, None)
         if place is not None:
@@ -354,7 +354,9 @@ class Waiting:
 class Connections:
     """Accepts connections, at most `max_connections` at a time. When all are taken, one that only waits makes room for the next."""
 
-    def __init__(self, state: ServerState, max_connections: int, client_timeout_s: float, make: Callable[[Waiting], Connection]) -> None:
+    def __init__(
+        self, state: ServerState, max_connections: int, client_timeout_s: float, make: Callable[[Waiting], HttpConnection]
+    ) -> None:
         self._state = state
         self._max_connections = max_connections
         self._client_timeout_s = client_timeout_s

@@ -25,7 +25,7 @@ from agentraft_ray.verifier.content import plain, structured
 from agentraft_ray.verifier.trace_sources import messages_of
 from agentraft_ray.verifier.untrusted_text import coded, written_out
 
-__all__ = ["Check", "Report", "checks_of", "replay_chats", "replay_guard"]
+__all__ = ["ReplayedCheck", "Report", "checks_of", "replay_chats", "replay_guard"]
 
 OUTCOMES = ("passed", "blocked", "error", "abstained", "not_evaluable")
 _OUTCOME_OF = {"pass": "passed", "block": "blocked", "error": "error", "abstain": "abstained", "unavailable": "not_evaluable"}
@@ -33,7 +33,7 @@ _MAX_SHOWN_CHARS = 300
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class ReplayedCheck:
     """The outcome of one rule on one recorded call.
 
     Attributes:
@@ -67,7 +67,7 @@ class Report:
     guarded_calls: int = 0
     blocked_calls: int = 0
     rules: list[dict[str, Any]] = field(default_factory=list)
-    findings: list[Check] = field(default_factory=list)
+    findings: list[ReplayedCheck] = field(default_factory=list)
     bad_lines: list[BadLine] = field(default_factory=list)
 
 
@@ -128,7 +128,7 @@ def _decoded(text: str) -> Any:
         return structured(text)
 
 
-async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[Check]:
+async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[ReplayedCheck]:
     """Yield the outcome of each rule on each call of a conversation. No tool is called, but verifiers that are rules are."""
     goal = next((text for call in chat.calls for role, text in messages_of(call) if role == "user"), "")
     task = Task(goal, id=f"line-{chat.line}")
@@ -140,7 +140,9 @@ async def checks_of(guard: Guard, chat: Chat) -> AsyncIterator[Check]:
             proposed = TracedCall(kind="effect", name=call.name, arguments=call.arguments)
             (verdict,) = await guard.check(GuardTrace(proposed, earlier, task, reads), only=rule)
             outcome, reason = ("not_evaluable", reads.problem) if reads.problem else (_OUTCOME_OF[verdict.outcome], verdict.hint)
-            yield Check(chat.line, chat.record.get("id"), number, call.name, dict(call.arguments), rule, outcome, reason, reads.is_stale)
+            yield ReplayedCheck(
+                chat.line, chat.record.get("id"), number, call.name, dict(call.arguments), rule, outcome, reason, reads.is_stale
+            )
 
 
 async def replay_guard(guard: Guard, path: Path) -> Report:

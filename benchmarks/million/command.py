@@ -250,7 +250,7 @@ def play(
     ) as cluster:
         coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
         watch, began = _Watch(cluster, server), time.monotonic()
-        run = cluster.submit(coordinator, game.task())  # type: ignore[arg-type]
+        run = cluster.submit(coordinator, game.task())
         while True:
             try:
                 run.result(timeout_s=look_s)

@@ -18,7 +18,7 @@ import pytest
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier.vllm import process as engine_process
-from agentraft_ray.verifier.vllm.process import Channel, EngineProcess, LocalEngines, Start
+from agentraft_ray.verifier.vllm.process import EngineChannel, EngineProcess, LocalEngines, Start
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -133,7 +133,7 @@ def test_an_engine_that_breaks_or_hangs_ends_whatever_its_threads_do(step: str, 
         running = subprocess.Popen(
             command, cwd=ROOT, env={**os.environ, "STEP": step}, pass_fds=[theirs.fileno()], stderr=subprocess.PIPE, text=True
         )
-    channel = Channel(ours)
+    channel = EngineChannel(ours)
     channel.send([Start(SETTINGS)])
     _, told = running.communicate(timeout=WAIT_S)
     channel.close()

@@ -27,7 +27,7 @@ from agentraft_ray import (
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.pipeline_references import load_reference
 from agentraft_ray.serve.auth import Approval, new_token
-from agentraft_ray.serve.server import Address, serving
+from agentraft_ray.serve.server import ListenAddress, serving
 from agentraft_ray.serve.services import Host, LocalHost, ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
@@ -132,7 +132,7 @@ TOKENS = ";".join(_LINES)
 class Served:
     """A server that runs: its URL, a client of it, and what is behind it."""
 
-    def __init__(self, address: Address, client: httpx.AsyncClient, services: Services) -> None:
+    def __init__(self, address: ListenAddress, client: httpx.AsyncClient, services: Services) -> None:
         self.address = address
         self.url = address.url
         self.client = client

@@ -17,7 +17,7 @@ from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.testing.adapter_conformance.kit import Driver, Kit
 from agentraft_ray.testing.adapter_conformance.specs import AgentSpec
-from agentraft_ray.testing.adapter_conformance.world import Trace, World
+from agentraft_ray.testing.adapter_conformance.world import Observations, World
 from agentraft_ray.testing.crashes import CrashingHost, run_answering
 from agentraft_ray.verifier import CallableVerifier
 
@@ -94,7 +94,7 @@ async def check_agent(
     return ConformanceReport(1, [(spec, problem) for problem in problems[:1]], Counter(spec.features()), +world.fired, world.repeats)
 
 
-def _differences(world: World, result: RunResult, bare: Trace, output: Any) -> list[str]:
+def _differences(world: World, result: RunResult, bare: Observations, output: Any) -> list[str]:
     missing, tokens = sorted(bare.requests.keys() - world.trace.requests.keys()), result.cost.tokens
     checks = [
         (result.success, f"the run did not succeed: {result.error or result.waiting_for}"),

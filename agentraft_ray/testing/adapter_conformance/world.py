@@ -23,7 +23,7 @@ from typing import Any
 
 from agentraft_ray.testing.adapter_conformance.specs import EFFECTS, NEEDS_APPROVAL, ONCE_PER_ARGUMENT, AgentSpec, Interruption, PlannedCall
 
-__all__ = ["INJECTED_QUESTION", "ROOT_TASK", "TOOL_QUESTION", "Point", "Trace", "World"]
+__all__ = ["INJECTED_QUESTION", "ROOT_TASK", "TOOL_QUESTION", "Observations", "Point", "World"]
 
 ROOT_TASK = "task"
 INJECTED_QUESTION = "Continue with"
@@ -37,7 +37,7 @@ Point = tuple[str, int]
 
 
 @dataclass
-class Trace:
+class Observations:
     """The observable behavior of one run."""
 
     requests: dict[Point, Any] = field(default_factory=dict)
@@ -66,9 +66,9 @@ class World:
         on_problem: Called after a problem was added.
     """
 
-    def __init__(self, spec: AgentSpec, reference: Trace | None = None) -> None:
+    def __init__(self, spec: AgentSpec, reference: Observations | None = None) -> None:
         """Create the world of the bare run, or with that run's trace as `reference`, the world of the interrupted run."""
-        self.trace = Trace()
+        self.trace = Observations()
         self.planned = dict(zip(sorted(reference.requests), itertools.cycle(spec.interruptions))) if reference else {}
         self.fired: Counter[str] = Counter()
         self.repeats = 0

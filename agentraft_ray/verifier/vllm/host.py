@@ -19,7 +19,7 @@ from typing import NoReturn
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.tracebacks import brief
-from agentraft_ray.verifier.vllm.process import Channel, Close, EngineReady, FromParent, RequestFailed, Start
+from agentraft_ray.verifier.vllm.process import Close, EngineChannel, EngineReady, FromParent, RequestFailed, Start
 from agentraft_ray.verifier.vllm.settings import EngineSettings
 
 __all__ = []
@@ -38,7 +38,7 @@ class _Step:
 def main(descriptor: int) -> NoReturn:
     """Serve one engine until the parent closes it or is gone, or it breaks."""
     parent = os.getppid()
-    channel = Channel(socket.socket(fileno=descriptor))
+    channel = EngineChannel(socket.socket(fileno=descriptor))
     first = channel.from_parent()
     if not first or not isinstance(first[0], Start):
         sys.exit(2)
@@ -54,7 +54,7 @@ def main(descriptor: int) -> NoReturn:
     _end()  # Python would wait for vLLM's threads, and the parent for us
 
 
-def _serve(settings: EngineSettings, channel: Channel, inbox: queue.SimpleQueue[list[FromParent]], step: _Step) -> NoReturn:
+def _serve(settings: EngineSettings, channel: EngineChannel, inbox: queue.SimpleQueue[list[FromParent]], step: _Step) -> NoReturn:
     started = time.monotonic()
     try:
         from agentraft_ray.verifier.vllm.engine import VLLMEngine  # noqa: PLC0415 - seconds, in which we already listen
@@ -93,7 +93,7 @@ def _refusal(settings: EngineSettings, problem: Exception) -> VerifierFault:
     return VerifierFault(kind, f"vLLM cannot serve {settings.model}: {brief(problem)}", _SOURCE)
 
 
-def _receive(channel: Channel, inbox: queue.SimpleQueue[list[FromParent]]) -> None:
+def _receive(channel: EngineChannel, inbox: queue.SimpleQueue[list[FromParent]]) -> None:
     while (messages := channel.from_parent()) is not None:
         inbox.put(messages)
     _end()

@@ -31,8 +31,8 @@ from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
 
 __all__ = [
     "Abort",
-    "Channel",
     "Close",
+    "EngineChannel",
     "EngineProcess",
     "EngineReady",
     "FromParent",
@@ -106,7 +106,7 @@ _from_parent = msgspec.msgpack.Decoder(list[FromParent])
 _to_parent = msgspec.msgpack.Decoder(list[ToParent])
 
 
-class Channel:
+class EngineChannel:
     """One end of the socket. Sending is safe from any thread; one thread receives."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -203,7 +203,7 @@ class EngineProcess:
                 stderr=self._log,
                 start_new_session=True,  # Ctrl-C is for us; and all that it starts can be ended together
             )
-        self._channel = Channel(ours)
+        self._channel = EngineChannel(ours)
         self._channel.send([Start(settings)])
         self._late = threading.Timer(settings.startup_timeout_s, self._too_late)
         self._late.daemon = True
