@@ -21,9 +21,6 @@ from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 
-if TYPE_CHECKING:
-    from agentraft_ray.guard import Guard
-
 __all__ = ["Criticality", "Pipeline", "Step", "StepContext", "StepFn", "StepFunction", "SyncStepContext", "Task", "Vote", "step"]
 
 T = TypeVar("T")
@@ -90,6 +87,15 @@ class _Keyed(Protocol[*Ts, T_co]):
     def __call__(self, *args: *Ts, idempotency_key: str) -> T_co: ...
 
 
+class EffectGuard(Protocol):
+    """An `agentraft_ray.Guard`. Guards depend on steps, so this module cannot import the class."""
+
+    async def run_unrecorded(
+        self, name: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], task: Task
+    ) -> Any:
+        """Check and run an effect of a step that is called outside a run."""
+
+
 class JournalOperations(Protocol):
     """The operations that a step's context delegates to the runtime. `StepContext` documents them and declares their result types."""
 
@@ -108,7 +114,7 @@ class JournalOperations(Protocol):
     ) -> Any: ...
 
     def once(
-        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: Guard | None
+        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: EffectGuard | None
     ) -> Any: ...
 
     def ask(self, text: str, options: Sequence[str], schema: Any, default: str | None, timeout_s: float | None, key: str | None) -> Any: ...
@@ -320,7 +326,7 @@ class StepContext(_BaseContext):
         *args: *Ts,
         kwargs: None = None,
         keyed: Literal[False] = False,
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -331,7 +337,7 @@ class StepContext(_BaseContext):
         *args: *Ts,
         kwargs: None = None,
         keyed: Literal[False] = False,
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -342,7 +348,7 @@ class StepContext(_BaseContext):
         *args: *Ts,
         kwargs: None = None,
         keyed: Literal[True],
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -353,7 +359,7 @@ class StepContext(_BaseContext):
         *args: *Ts,
         kwargs: None = None,
         keyed: Literal[True],
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -364,7 +370,7 @@ class StepContext(_BaseContext):
         *args: object,
         kwargs: Mapping[str, object],
         keyed: bool = False,
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def once(
@@ -375,7 +381,7 @@ class StepContext(_BaseContext):
         *args: object,
         kwargs: Mapping[str, object],
         keyed: bool = False,
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     def once(  # type: ignore[misc]
         self,
@@ -385,7 +391,7 @@ class StepContext(_BaseContext):
         *args: Any,
         kwargs: Mapping[str, object] | None = None,
         keyed: bool = False,
-        guard: Guard | None = None,
+        guard: EffectGuard | None = None,
         **unknown: Never,
     ) -> Any:
         """Perform an effect, such as a payment, once in the run. Later requests for it return the recorded outcome.
@@ -586,7 +592,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[False] = False,
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
         def once(
@@ -597,7 +603,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[False] = False,
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
         def once(
@@ -608,7 +614,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[True],
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
         def once(
@@ -619,7 +625,7 @@ if TYPE_CHECKING:
             *args: *Ts,
             kwargs: None = None,
             keyed: Literal[True],
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
         def once(
@@ -630,7 +636,7 @@ if TYPE_CHECKING:
             *args: object,
             kwargs: Mapping[str, object],
             keyed: bool = False,
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         @overload
         def once(
@@ -641,7 +647,7 @@ if TYPE_CHECKING:
             *args: object,
             kwargs: Mapping[str, object],
             keyed: bool = False,
-            guard: Guard | None = None,
+            guard: EffectGuard | None = None,
         ) -> T: ...
         def once(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
 

@@ -1,7 +1,7 @@
 """A support agent whose refunds must pass a guard. Its process is killed during the refund, and the customer is still paid exactly once.
 
     python -m examples.support_agent                            # a scripted model on this machine
-    python -m examples.support_agent --model openai:gpt-5-mini  # any model of PydanticAI, with its credentials in the environment
+    python -m examples.support_agent --model PROVIDER:MODEL  # any model of PydanticAI, with its credentials in the environment
 
 1. The customer asks for 150 EUR, but the order's total is 120 EUR. The guard blocks that refund, and the agent corrects it.
 2. The process is killed with SIGKILL after the money has moved, but before the receipt is recorded.

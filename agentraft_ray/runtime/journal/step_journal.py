@@ -108,7 +108,7 @@ class StepJournal:
         return self.invoke(self.scope.child(b"call", name.encode(), spec.arguments, (key or "").encode()), spec)
 
     def once(
-        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: Guard | None
+        self, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any], *, keyed: bool, guard: object
     ) -> Any:
         """See `StepContext.once`."""
         name, ctx = _checked_name(name), self._ctx
