@@ -13,7 +13,7 @@ from agentraft_ray.extras import require_extra
 PROGRAMS = {
     "faults": "What does the layer buy where agents and verifiers err? (default)",
     "concurrency": "How many steps can be in progress at the same time?",
-    "commands": "How soon does an approval or a cancellation take effect among many runs?",
+    "commands": "How soon does an approval or a cancellation take effect?",
     "million": "Does a run of a million dependent steps end without an error?",
     "chaos": "Does everything hold while processes are killed?",
     "overhead": "What does a verified, durable step cost in one process?",

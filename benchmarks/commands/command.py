@@ -93,7 +93,14 @@ async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Print the latencies. Return 1 if one exceeds `MAX_LATENCY_S`, otherwise 0."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks commands", description=__doc__)
-    parser.add_argument("--hosts", nargs="+", choices=HOSTS, default=list(HOSTS), help="where the runs execute (default: all)")
+    parser.add_argument(
+        "--hosts",
+        metavar="HOST",
+        nargs="+",
+        choices=HOSTS,
+        default=list(HOSTS),
+        help="memory, redis or cluster: where the runs execute (default: all)",
+    )
     parser.add_argument("--runs", type=int, default=20_000, help="live runs (default: 20000)")
     parser.add_argument("--samples", type=int, default=50, help="commands of each kind (default: 50)")
     parser.add_argument("--quick", action="store_true", help="use 200 runs")
