@@ -101,6 +101,6 @@ class ClusterGuard:
             self._give_back(breakers, event)
 
     def _give_back(self, breakers: ClusterBreakers, event: _Event) -> None:
-        """A permit that is no longer needed: release it, or the scope waits for its probe until that expires."""
+        """Release an unused permit. Otherwise the scope would wait until its probe expires."""
         if isinstance(event, PermitGranted):
             breakers.settle(event.permit, "released", self._clock())
