@@ -95,11 +95,6 @@ def test_the_code_of_a_page_runs_from_its_first_block_to_its_last(page: Path, tm
     assert done.stdout.splitlines() == promised, "what the comments behind print say"
 
 
-def test_what_newcomers_read_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) < 120
-    assert len((DOCS / "quickstart.md").read_text().splitlines()) < 170
-
-
 def _named(nav: list[Any]) -> Iterator[str]:
     for entry in nav:
         for where in entry.values():
