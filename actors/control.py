@@ -16,12 +16,12 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.actors.rpc.listener import Listener
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.tls import CertificateAuthority
-from agentraft_ray.blocking import runtime_threads
-from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.telemetry.logs import JsonFormatter
+from agentraft_ray.telemetry._logs import JsonFormatter
 from agentraft_ray.telemetry.metrics import FIGURES, Meter, Metric, collect, collecting
 
 __all__ = ["ControlledActor", "Figures", "Observer", "Observing", "RayMeter"]

@@ -15,6 +15,12 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._protocol.messages import Announce, CallAcknowledged, StepCalled
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Figures
@@ -47,12 +53,6 @@ from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.messages import Announce, CallAcknowledged, StepCalled
-from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.managed_run import ManagedRun, RunReport, RunRequest
-from agentraft_ray.runtime.manager import OUTAGES, AtCapacity, RunManager
-from agentraft_ray.runtime.run_log import RunLogs
 
 __all__ = ["CoordinatorActor", "CoordinatorSettings"]
 

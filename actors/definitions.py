@@ -17,13 +17,13 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray._runtime.definitions import Definition, step_modules, with_redact_path
+from agentraft_ray._runtime.import_paths import import_object, path_of
+from agentraft_ray._values.annotations import with_types
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.definitions import Definition, step_modules, with_redact_path
-from agentraft_ray.runtime.import_paths import import_object, path_of
-from agentraft_ray.values.annotations import with_types
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["definition_of", "load_compiled", "pickled"]
@@ -175,7 +175,7 @@ def load_compiled(data: bytes) -> CompiledPipeline:
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
     elif verifier is None:
-        from agentraft_ray.api import default_verifier  # noqa: PLC0415 - a worker starts sooner without what only few definitions need
+        from agentraft_ray._api import default_verifier  # noqa: PLC0415 - a worker starts sooner without what only few definitions need
 
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)

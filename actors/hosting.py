@@ -9,30 +9,30 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._identity import chain
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import Payload, RunAdmitted, StepCommitted, TaskRecord, decode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.outputs import RunOutputs
+from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._runtime.step_runner import Job, TaskPool
+from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, StepRequest, decode, encode
 from agentraft_ray.actors.rpc.peer import Channel
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
-from agentraft_ray.blocking import runtime_threads
+from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, StoreUnavailable
-from agentraft_ray.identity import chain
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import Payload, RunAdmitted, StepCommitted, TaskRecord, decode_record
-from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.outputs import RunOutputs
-from agentraft_ray.runtime.sanitize import described
-from agentraft_ray.runtime.step_runner import Job, TaskPool
-from agentraft_ray.runtime.traces import CallReader
 from agentraft_ray.telemetry import semantics
+from agentraft_ray.telemetry._tracing import tracing
 from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
-from agentraft_ray.telemetry.tracing import tracing
 
 __all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 

@@ -14,10 +14,10 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from agentraft_ray._runtime.event_loop import EventLoopThread
+from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.actors.rpc.tls import CertificateAuthority
-from agentraft_ray.runtime.event_loop import EventLoopThread
-from agentraft_ray.runtime.import_paths import import_object
 
 __all__ = ["create"]
 

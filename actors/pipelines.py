@@ -9,18 +9,18 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
+from agentraft_ray._runtime.run_log import changed_between
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.rpc.messages import Loaded, decode
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
-from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.definitions import Definition, definition_in, document_name
-from agentraft_ray.runtime.run_log import changed_between
 
 __all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from agentraft_ray._protocol.messages import AnyEvent, RunStep, StepReturned, VerdictReturned, Verify, WorkerLost
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import Answered, Reply, StepRequest, VerdictRequest
-from agentraft_ray.protocol.messages import AnyEvent, RunStep, StepReturned, VerdictReturned, Verify, WorkerLost
-from agentraft_ray.protocol.records import TaskRecord
-from agentraft_ray.runtime.managed_run import ManagedRun
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["LiveRun", "RemoteExecutor", "Requests"]

@@ -8,12 +8,12 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection
 
+from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import StoreError
-from agentraft_ray.runtime.manager import RunManager
 
 __all__ = ["ShardWatch"]
 

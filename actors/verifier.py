@@ -10,6 +10,16 @@ from functools import partial
 
 import msgspec
 
+from agentraft_ray._protocol.messages import VerdictReturned
+from agentraft_ray._protocol.records import Payload, TaskRecord
+from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.rate_limiter import EndpointGuard
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.judging import RunningVerdict, verdict_about
+from agentraft_ray._runtime.outputs import History, task_copy
+from agentraft_ray._runtime.provider_guard import ProcessGuard
+from agentraft_ray._runtime.sanitize import checked_verdict, described
+from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, OpenStore, Request, RequestActor
@@ -20,21 +30,11 @@ from agentraft_ray.actors.rpc.pool import AnyRequest, Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.protocol.messages import VerdictReturned
-from agentraft_ray.protocol.records import Payload, TaskRecord
-from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
-from agentraft_ray.providers.rate_limiter import EndpointGuard
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.judging import RunningVerdict, verdict_about
-from agentraft_ray.runtime.outputs import History, task_copy
-from agentraft_ray.runtime.provider_guard import ProcessGuard
-from agentraft_ray.runtime.sanitize import checked_verdict, described
 from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.telemetry import semantics
-from agentraft_ray.throttled_log import ThrottledWarning
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
-from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
 __all__ = ["ClusterEngines", "VerifierActor", "VerifierSettings"]
 

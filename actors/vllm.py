@@ -15,14 +15,14 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._runtime.sanitize import described
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import Request, RequestActor
 from agentraft_ray.actors.rpc.messages import EngineState, Reply, Score, Scored, decode, encode
-from agentraft_ray.blocking import runtime_threads
-from agentraft_ray.runtime.sanitize import described
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.vllm.process import EngineProcess
-from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+from agentraft_ray.verifier.vllm._process import EngineProcess
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
 __all__ = ["VLLMSettings", "VLLMVerifierActor"]
 

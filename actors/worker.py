@@ -14,6 +14,17 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._protocol.messages import Call, CallAcknowledged, InnerCall, StepCalled, StepRaised, StepReturned
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import CallRecorded, TaskRecord
+from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildRuns
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.event_loop import EventLoopThread
+from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._runtime.lending import lenders
+from agentraft_ray._runtime.sanitize import described, traceback_of
+from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
+from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray.actors.control import Figures
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, LoggedRuns, OpenStore, Request, RequestActor
 from agentraft_ray.actors.rpc import names
@@ -24,18 +35,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.protocol.messages import Call, CallAcknowledged, InnerCall, StepCalled, StepRaised, StepReturned
-from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import CallRecorded, TaskRecord
 from agentraft_ray.result import RunResult
-from agentraft_ray.runtime.child_runs import ChildDefinitions, ChildRuns
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.event_loop import EventLoopThread
-from agentraft_ray.runtime.import_paths import import_object
-from agentraft_ray.runtime.lending import lenders
-from agentraft_ray.runtime.sanitize import described, traceback_of
-from agentraft_ray.runtime.step_runner import RunningStep, StepRunner, TaskPool
-from agentraft_ray.runtime.step_threads import StepThreads
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
 

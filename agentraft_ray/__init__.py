@@ -8,15 +8,15 @@
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray.exports import exports
+from agentraft_ray._exports import exports
 
 if TYPE_CHECKING:
-    from agentraft_ray.api import wrap
+    from agentraft_ray._api import wrap
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
     from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
     from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-    from agentraft_ray.client.coordinator import Coordinator, RunHandle
+    from agentraft_ray.client._coordinator import Coordinator, RunHandle
     from agentraft_ray.config import AgentRaftConfig
     from agentraft_ray.errors import (
         CORRECTION_HINTS,
@@ -38,7 +38,7 @@ else:
     __getattr__, __dir__ = exports(
         __name__,
         {
-            "api": "wrap",
+            "_api": "wrap",
             "breaker": "BreakerState CircuitBreaker",
             "checkpoint.base": "Checkpoint CheckpointStore",
             "checkpoint.memory": "InMemoryCheckpointStore",
@@ -51,7 +51,7 @@ else:
             "limits": "Budget FreshCalibration Limits Price RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
-            "client.coordinator": "Coordinator RunHandle",
+            "client._coordinator": "Coordinator RunHandle",
             "taxonomy": "Cost VerificationResult",
             "verifier": "LLMVerifier MockVerifier RulesVerifier TieredVerifier Verifier VerifyInput",
             "checkpoint.redis": "RedisCheckpointStore",

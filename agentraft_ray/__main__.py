@@ -1,6 +1,6 @@
 """``python -m agentraft_ray`` is the command ``agentraft``."""
 
-from agentraft_ray.cli.main import main
+from agentraft_ray._cli.main import main
 
 if __name__ == "__main__":
     main()

@@ -1,7 +1,7 @@
 """The coordinator and its results: importable from one place."""
 
-from agentraft_ray.api import wrap
-from agentraft_ray.client.coordinator import Coordinator, RunHandle
+from agentraft_ray._api import wrap
+from agentraft_ray.client._coordinator import Coordinator, RunHandle
 from agentraft_ray.result import RunResult, StepRun
 
 __all__ = ["Coordinator", "RunHandle", "RunResult", "StepRun", "wrap"]

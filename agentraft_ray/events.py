@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._protocol.messages import Announce, CallSummary
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import Certificate, Remarks
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.protocol.messages import Announce, CallSummary
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import Certificate, Remarks
 from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
 
 __all__ = ["EVENT_VERSION", "Event", "EventType", "event_of", "verdict_of"]

@@ -16,8 +16,8 @@ from enum import Enum
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 
+from agentraft_ray._identity import idempotency_key
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
-from agentraft_ray.identity import idempotency_key
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
 

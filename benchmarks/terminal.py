@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from agentraft_ray.verifier.calibration.measurement import Proportion
+from agentraft_ray.verifier.calibration._measurement import Proportion
 
 __all__ = ["WIDTH", "Interval", "heading", "paragraph", "percent", "progress_on", "share", "table", "wilson"]
 

@@ -9,18 +9,18 @@ from typing import TYPE_CHECKING, Any
 from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
-    from agentraft_ray.cluster.cluster import Cluster
-    from agentraft_ray.cluster.progress import Progress
-    from agentraft_ray.cluster.results import Results
-    from agentraft_ray.cluster.settings import ClusterSettings
+    from agentraft_ray.cluster._cluster import Cluster
+    from agentraft_ray.cluster._progress import Progress
+    from agentraft_ray.cluster._results import Results
+    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["Cluster", "ClusterSettings", "Progress", "Results"]
 
 _FILES = {
-    "Cluster": "cluster",
-    "ClusterSettings": "settings",
-    "Progress": "progress",
-    "Results": "results",
+    "Cluster": "_cluster",
+    "ClusterSettings": "_settings",
+    "Progress": "_progress",
+    "Results": "_results",
 }
 
 

@@ -38,13 +38,13 @@ RAY_GROUPS = {
 @pytest.fixture
 def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll the store every 10 ms."""
-    monkeypatch.setattr("agentraft_ray.runtime.log_watcher._POLL_S", 0.01)
+    monkeypatch.setattr("agentraft_ray._runtime.log_watcher._POLL_S", 0.01)
 
 
 @pytest.fixture
 def short_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up on a run that does not stop after half a second."""
-    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 0.5)
+    monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 0.5)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -16,12 +16,12 @@ from typing import Any, Protocol
 
 import msgspec
 
+from agentraft_ray._outages import SCOPE
 from agentraft_ray.actors.breaker.messages import BreakerSettings, ScopeState, SyncReply, SyncRequest
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.outages import SCOPE
 
 __all__ = ["BreakerActor", "standings_in"]
 

@@ -11,13 +11,13 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray.actors.breaker.messages import ProbeRequest, ScopeState, SyncReply, SyncRequest
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, LocalPermit, Outcome, Permit
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 
 __all__ = ["ClusterBreakers"]
 

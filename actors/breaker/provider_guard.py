@@ -7,14 +7,14 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
+from agentraft_ray._providers.rate_limiter import Outcome
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import BreakerPolicy, provider_policy
-from agentraft_ray.identity import OwnerToken
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
-from agentraft_ray.providers.rate_limiter import Outcome
 
 __all__ = ["ClusterGuard"]
 

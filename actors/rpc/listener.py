@@ -17,12 +17,12 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._private_files import private_folder
 from agentraft_ray.actors.rpc import tcp
 from agentraft_ray.actors.rpc.frames import OPEN_CHANNEL, VERSION, Address, FrameProtocol
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.tls import CertificateAuthority, PrivateKey, server_name
-from agentraft_ray.private_files import private_folder
 
 __all__ = ["Listener"]
 

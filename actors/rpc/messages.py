@@ -11,9 +11,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from agentraft_ray.checkpoint.codec import decode_output
-from agentraft_ray.errors import AgentRaftError, ErrorType
-from agentraft_ray.protocol.messages import (
+from agentraft_ray._protocol.messages import (
     Announce,
     RunStep,
     StepAsked,
@@ -22,12 +20,14 @@ from agentraft_ray.protocol.messages import (
     VerdictReturned,
     Verify,
 )
-from agentraft_ray.protocol.plan import BudgetSpec
-from agentraft_ray.protocol.records import TaskRecord, Wait
-from agentraft_ray.protocol.state import RunState
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import TaskRecord, Wait
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.result import RunResult, StepRun, standing_of
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
-from agentraft_ray.verifier.vllm.settings import Scores
+from agentraft_ray.verifier.vllm._settings import Scores
 
 __all__ = [
     "COORDINATOR_FULL",

@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
+from agentraft_ray._protocol.messages import StepRaised, VerdictReturned
+from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.rpc.messages import (
     MAX_UNACKNOWLEDGED,
     Answered,
@@ -32,9 +34,7 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.protocol.messages import StepRaised, VerdictReturned
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
-from agentraft_ray.throttled_log import ThrottledWarning
 
 __all__ = ["Pool"]
 

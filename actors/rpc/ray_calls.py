@@ -12,10 +12,10 @@ from typing import Any
 import ray
 from ray.exceptions import RayError, RayTaskError
 
+from agentraft_ray._blocking import runtime_threads
 from agentraft_ray.actors.rpc.connection import SocketPeer
 from agentraft_ray.actors.rpc.names import NAMESPACE
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
-from agentraft_ray.blocking import runtime_threads
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "is_dead", "ray_peer", "start", "stop"]

@@ -21,23 +21,23 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
+from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
+from agentraft_ray._runtime.journal.failures import explicit_causes
+from agentraft_ray._runtime.journal.questions import approval_text, as_json, checked_question
+from agentraft_ray._runtime.journal.recording import TraceSpec
+from agentraft_ray._runtime.journal.scopes import Scope, current_scope
+from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
+from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
-from agentraft_ray.agents.locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
-from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
-from agentraft_ray.guard.tools import describe_schema
-from agentraft_ray.identity import digest_of_parts
+from agentraft_ray.guard._tools import describe_schema
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import CallRecorded
-from agentraft_ray.runtime.journal.call import CallSpec, TrackedState
-from agentraft_ray.runtime.journal.effects import EffectSpec, GuardedAction
-from agentraft_ray.runtime.journal.failures import explicit_causes
-from agentraft_ray.runtime.journal.questions import approval_text, as_json, checked_question
-from agentraft_ray.runtime.journal.recording import TraceSpec
-from agentraft_ray.runtime.journal.scopes import Scope, current_scope
-from agentraft_ray.runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
 
 __all__ = [
     "LOST_RESULT",

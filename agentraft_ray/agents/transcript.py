@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NamedTuple
 
-from agentraft_ray.runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
+from agentraft_ray._runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.trace import TraceKind
 
 __all__ = ["ConversationRecorder", "Message", "ModelView", "Response", "by_name", "text_of", "tool_trace"]

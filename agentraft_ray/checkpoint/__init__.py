@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.base import (
     Admission,
     Answer,
@@ -24,7 +25,6 @@ from agentraft_ray.checkpoint.base import (
     RunStore,
     prune,
 )
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
 
 if TYPE_CHECKING:

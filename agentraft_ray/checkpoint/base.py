@@ -20,8 +20,8 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from agentraft_ray._identity import NO_OWNER, OwnerToken
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
-from agentraft_ray.identity import NO_OWNER, OwnerToken
 
 __all__ = [
     "MAX_QUEUE_ENTRIES",

@@ -31,9 +31,9 @@ from types import TracebackType
 from typing import NamedTuple
 from urllib.parse import quote
 
+from agentraft_ray._private_files import FILE_UMASK, private_folder
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
-from agentraft_ray.private_files import FILE_UMASK, private_folder
 
 __all__ = ["EmbeddedServer", "cut_unfinished", "environment", "find_server", "identify", "settings"]
 

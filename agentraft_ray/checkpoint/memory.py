@@ -12,6 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
     MAX_INBOX,
@@ -30,9 +32,7 @@ from agentraft_ray.checkpoint.base import (
     check_document,
     revoked,
 )
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
 from agentraft_ray.errors import StoreError
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, check_run_id
 from agentraft_ray.limits import Limits
 
 __all__ = ["InMemoryCheckpointStore", "LogTable", "RunRow", "inbox_full"]

@@ -17,32 +17,15 @@ from typing import Any, Self, TypeVar, cast
 
 from redis.exceptions import NoScriptError, RedisError
 
-from agentraft_ray.blocking import runtime_threads
-from agentraft_ray.checkpoint.base import (
-    LEASE_REVOKED_S,
-    MAX_INBOX,
-    MAX_QUEUE_ENTRIES,
-    Admission,
-    Answer,
-    AppendEntry,
-    Command,
-    NewRun,
-    RunMeta,
-    RunPart,
-    RunPlace,
-    check_document,
-    check_entries,
-    revoked,
-)
-from agentraft_ray.checkpoint.connections import OwnServer, ServerConnections, StoreRetries, as_lost, is_foreign_type, pack
-from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.group_commit import CommitTally, GroupCommit, Write, one_write
-from agentraft_ray.checkpoint.logged import LoggedCheckpointStore
-from agentraft_ray.checkpoint.memory import inbox_full
-from agentraft_ray.checkpoint.redis_client import connect
-from agentraft_ray.checkpoint.redis_durability import Barrier, Durability, parse_durability, verify_durability
-from agentraft_ray.checkpoint.redis_url import parse_url
-from agentraft_ray.checkpoint.scripts import (
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._connections import OwnServer, ServerConnections, StoreRetries, as_lost, is_foreign_type, pack
+from agentraft_ray.checkpoint._group_commit import CommitTally, GroupCommit, Write, one_write
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._redis_client import connect
+from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, parse_durability, verify_durability
+from agentraft_ray.checkpoint._redis_url import parse_url
+from agentraft_ray.checkpoint._scripts import (
     DENIED,
     DOCUMENTS,
     INDEX,
@@ -64,8 +47,25 @@ from agentraft_ray.checkpoint.scripts import (
     refused,
     sha1,
 )
+from agentraft_ray.checkpoint.base import (
+    LEASE_REVOKED_S,
+    MAX_INBOX,
+    MAX_QUEUE_ENTRIES,
+    Admission,
+    Answer,
+    AppendEntry,
+    Command,
+    NewRun,
+    RunMeta,
+    RunPart,
+    RunPlace,
+    check_document,
+    check_entries,
+    revoked,
+)
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.memory import inbox_full
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
-from agentraft_ray.identity import check_run_id, check_run_ids
 from agentraft_ray.limits import Limits
 
 __all__ = ["LoopState", "RedisCheckpointStore", "ServerAddress", "ServerCalls"]

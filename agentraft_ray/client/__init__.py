@@ -1,12 +1,13 @@
 """Reading the runs of a store and deciding about them: shared by the command line, the HTTP API and the monitor."""
 
-from agentraft_ray.client.audit import AuditReport, audit_file
-from agentraft_ray.client.change_feed import Change, FeedUpdate
-from agentraft_ray.client.client import Client
-from agentraft_ray.client.scoreboard import VerifierScore
-from agentraft_ray.client.summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
-from agentraft_ray.client.transcripts import CallView, Transcript
-from agentraft_ray.client.views import (
+from agentraft_ray.client._audit import AuditReport, audit_file
+from agentraft_ray.client._change_feed import Change, FeedUpdate
+from agentraft_ray.client._client import Client
+from agentraft_ray.client._coordinator import BlockingRunHandle
+from agentraft_ray.client._scoreboard import VerifierScore
+from agentraft_ray.client._summaries import PAGE_RUNS_MAX, STATUSES, RunFilter, statuses_of
+from agentraft_ray.client._transcripts import CallView, Transcript
+from agentraft_ray.client._views import (
     ActionView,
     CostView,
     EntryView,
@@ -26,6 +27,7 @@ __all__ = [
     "STATUSES",
     "ActionView",
     "AuditReport",
+    "BlockingRunHandle",
     "CallView",
     "Change",
     "Client",

@@ -5,10 +5,10 @@
     tools      the name, parameters and function of a tool of any framework
     permits    the check with which `Guard.effect` rejects a call that has no verdict
 
-Nothing here depends on a run. `agentraft_ray.runtime.journal.guarded_effects` records the verdicts and enforces them.
+Nothing here depends on a run. `agentraft_ray._runtime.journal.guarded_effects` records the verdicts and enforces them.
 """
 
-from agentraft_ray.guard.context import GuardTrace, Read, SyncGuardTrace
-from agentraft_ray.guard.rules import Guard, RuleVerdict
+from agentraft_ray.guard._context import GuardTrace, Read, SyncGuardTrace
+from agentraft_ray.guard._rules import Guard, RuleVerdict
 
 __all__ = ["Guard", "GuardTrace", "Read", "RuleVerdict", "SyncGuardTrace"]

@@ -21,16 +21,16 @@ with importing_extra("The HTTP server", "serve"):
     from starlette.routing import Route
 
 from agentraft_ray import __version__
-from agentraft_ray.cluster.settings import made
-from agentraft_ray.cluster.stores import settings_here
+from agentraft_ray.cluster._settings import made
+from agentraft_ray.cluster._stores import settings_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.serve.guard import SPARING, RequestGuard
-from agentraft_ray.serve.mcp_endpoint import PATH, McpEndpoint
-from agentraft_ray.serve.routes import run_router, store_router, stream_router
-from agentraft_ray.serve.schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
-from agentraft_ray.serve.services import Opening, opened_here
+from agentraft_ray.serve._guard import SPARING, RequestGuard
+from agentraft_ray.serve._mcp_endpoint import PATH, McpEndpoint
+from agentraft_ray.serve._routes import run_router, store_router, stream_router
+from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
+from agentraft_ray.serve._services import Opening, opened_here
+from agentraft_ray.serve._verifiers import calibrations_of
 from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
-from agentraft_ray.serve.verifiers import calibrations_of
 
 __all__ = ["create_app", "from_settings"]
 

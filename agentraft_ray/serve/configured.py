@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from agentraft_ray.cluster.settings import made
-from agentraft_ray.cluster.stores import settings_here
-from agentraft_ray.serve.ray_serve import deployment
+from agentraft_ray.cluster._settings import made
+from agentraft_ray.cluster._stores import settings_here
+from agentraft_ray.serve._ray_serve import deployment
 from agentraft_ray.serve.settings import ServeSettings
 
 __all__ = ["application"]

@@ -9,12 +9,12 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 from pydantic_settings import SettingsConfigDict
 
-from agentraft_ray.cluster.pipeline_references import budget_of
-from agentraft_ray.cluster.settings import LayeredSettings
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray.cluster._pipeline_references import budget_of
+from agentraft_ray.cluster._settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided, RetryPolicy
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
-from agentraft_ray.serve.auth import Tokens, new_token, read_tokens
+from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
 
 __all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "tokens_of", "with_token"]
 

@@ -3,6 +3,6 @@
 Nothing here changes what a run does, and without OpenTelemetry configured no span costs anything.
 """
 
-from agentraft_ray.telemetry.logs import JsonFormatter
+from agentraft_ray.telemetry._logs import JsonFormatter
 
 __all__ = ["JsonFormatter"]

@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final, Literal, TypeVar
 
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.protocol.records import (
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
@@ -23,7 +22,8 @@ from agentraft_ray.protocol.records import (
     StepCommitted,
     SuspectCleared,
 )
-from agentraft_ray.protocol.state import RunState
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
 
 __all__ = [

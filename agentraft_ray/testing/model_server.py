@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Self
 
-from agentraft_ray.testing.wire_formats import FORMATS, Asked, Reply
+from agentraft_ray.testing._wire_formats import FORMATS, Asked, Reply
 
 __all__ = ["PASS", "Asked", "ModelServer", "Reply"]
 

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from agentraft_ray import RunResult, Task
+from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray.checkpoint.base import AppendEntry
-from agentraft_ray.protocol.records import CallRecorded, decode_record
-from agentraft_ray.testing.crashes import CrashingHost, MakeCoordinator, Reviewer
+from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 
 __all__ = ["ReplayedRun", "check_replay", "interrupt_at_call"]
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.checkpoint.base import (
     MAX_DOCUMENT_BYTES,
     Admission,
@@ -36,7 +37,6 @@ from agentraft_ray.checkpoint.base import (
     prune,
 )
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 
 __all__ = ["LogWriter", "StoreConformance", "admitted", "new_run_id"]
 

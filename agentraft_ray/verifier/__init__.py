@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray.exports import exports
+from agentraft_ray._exports import exports
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
+    from agentraft_ray.verifier._prices import Price
+    from agentraft_ray.verifier._prompt import PROMPT_VERSION
+    from agentraft_ray.verifier._quoting import offending_values
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import Calibration, LabelledCase, Proportion, read_cases
     from agentraft_ray.verifier.callable import CallableVerifier
@@ -19,14 +22,11 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
     from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
-    from agentraft_ray.verifier.prices import Price
-    from agentraft_ray.verifier.prompt import PROMPT_VERSION
-    from agentraft_ray.verifier.quoting import offending_values
     from agentraft_ray.verifier.recompute import NOT_COMPUTABLE, RecomputeVerifier
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
     from agentraft_ray.verifier.tiered import TieredVerifier
-    from agentraft_ray.verifier.vllm.verifier import VLLMVerifier
+    from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
@@ -42,9 +42,9 @@ else:
             "grounding": "GroundingVerifier given_to",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
-            "prices": "Price",
-            "prompt": "PROMPT_VERSION",
-            "quoting": "offending_values",
+            "_prices": "Price",
+            "_prompt": "PROMPT_VERSION",
+            "_quoting": "offending_values",
             "recompute": "NOT_COMPUTABLE RecomputeVerifier",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",

@@ -15,18 +15,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
 
-from agentraft_ray.blocking import in_thread, user_threads
+from agentraft_ray._blocking import in_thread, user_threads
+from agentraft_ray._outages import outage_of
+from agentraft_ray._tracebacks import described, text_of
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import FreshCalibration, Limits
-from agentraft_ray.outages import outage_of
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.tracebacks import described, text_of
-from agentraft_ray.verifier.content import fields_of
+from agentraft_ray.verifier._content import fields_of
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm.settings import EngineSettings
+    from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = [
     "GIVEN",

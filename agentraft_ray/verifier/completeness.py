@@ -11,10 +11,10 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.verifier._content import fields_of, normalised, render, structured
+from agentraft_ray.verifier._mentions import for_any_size, mentions
+from agentraft_ray.verifier._sources import Sources
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, nonblocking, settable
-from agentraft_ray.verifier.content import fields_of, normalised, render, structured
-from agentraft_ray.verifier.mentions import for_any_size, mentions
-from agentraft_ray.verifier.sources import Sources
 
 __all__ = ["CompletenessVerifier", "sections_of"]
 

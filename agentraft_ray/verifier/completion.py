@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._content import leaves, structured
+from agentraft_ray.verifier._mentions import language_of
+from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
-from agentraft_ray.verifier.content import leaves, structured
-from agentraft_ray.verifier.mentions import language_of
-from agentraft_ray.verifier.quoting import evidence_line, quoted
 
 __all__ = ["CompletionVerifier"]
 

@@ -15,11 +15,12 @@ from typing import Any, Literal
 
 import msgspec
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray._blocking import in_thread
+from agentraft_ray._tracebacks import brief
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FREE, MAX_EVIDENCE, Cost, VerdictKind, VerificationResult, VerifierFault
-from agentraft_ray.tracebacks import brief
+from agentraft_ray.verifier._content import leaves, plain
 from agentraft_ray.verifier.base import (
     GIVEN,
     CalibrationSummary,
@@ -35,9 +36,8 @@ from agentraft_ray.verifier.base import (
     settable,
     stop,
 )
-from agentraft_ray.verifier.content import leaves, plain
 from agentraft_ray.verifier.schema import SchemaVerifier
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
 

@@ -12,17 +12,17 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray._blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.extras import describe_missing, missing_modules, require_extra
 from agentraft_ray.taxonomy import Cost, ErrorType, VerdictKind, VerificationResult
+from agentraft_ray.verifier._content import leaves, render, structured
+from agentraft_ray.verifier._mentions import ANY_UNIT, Mention, decimal_mark_of, for_any_size, mentions
+from agentraft_ray.verifier._prompt import request_text
+from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
-from agentraft_ray.verifier.content import leaves, render, structured
 from agentraft_ray.verifier.grounding import GroundingVerifier
-from agentraft_ray.verifier.mentions import ANY_UNIT, Mention, decimal_mark_of, for_any_size, mentions
-from agentraft_ray.verifier.prompt import request_text
-from agentraft_ray.verifier.quoting import evidence_line, quoted
-from agentraft_ray.verifier.vllm.models import digest_of_model
+from agentraft_ray.verifier.vllm._models import digest_of_model
 
 if TYPE_CHECKING:
     import numpy as np

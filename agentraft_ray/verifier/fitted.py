@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray._blocking import in_thread
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
+from agentraft_ray.verifier._content import windows
+from agentraft_ray.verifier._prompt import compact, request_text
+from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.calibration.measurement import Proportion
-from agentraft_ray.verifier.content import windows
+from agentraft_ray.verifier.calibration._measurement import Proportion
 from agentraft_ray.verifier.entailment import ModelName, evidence_about, hint_about, missing_packages, passages, worst_claim
-from agentraft_ray.verifier.prompt import compact, request_text
-from agentraft_ray.verifier.threshold import ThresholdVerifier
 
 if TYPE_CHECKING:
     import numpy as np

@@ -9,16 +9,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
 from typing import Any, NamedTuple
 
-from agentraft_ray.blocking import in_thread
+from agentraft_ray._blocking import in_thread
+from agentraft_ray._identity import digest
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.extras import require_extra
-from agentraft_ray.identity import digest
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.verifier.arithmetic import Amount, amounts_of, computed
-from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
-from agentraft_ray.verifier.content import composed, leaves, pieces, structured
-from agentraft_ray.verifier.mentions import (
+from agentraft_ray.verifier._arithmetic import Amount, amounts_of, computed
+from agentraft_ray.verifier._content import composed, leaves, pieces, structured
+from agentraft_ray.verifier._mentions import (
     Mention,
     decimal_mark_of,
     exact,
@@ -29,10 +28,11 @@ from agentraft_ray.verifier.mentions import (
     quotations,
     sizes_apart,
 )
-from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quoted
-from agentraft_ray.verifier.sources import Sources
-from agentraft_ray.verifier.trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
-from agentraft_ray.verifier.vocabulary import CURRENCIES, vocabulary
+from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
+from agentraft_ray.verifier._sources import Sources
+from agentraft_ray.verifier._trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
+from agentraft_ray.verifier._vocabulary import CURRENCIES, vocabulary
+from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
 
 __all__ = ["GroundingVerifier", "given_to"]
 

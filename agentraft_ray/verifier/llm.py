@@ -11,11 +11,9 @@ from typing import Any, Self
 
 import msgspec
 
-from agentraft_ray.blocking import in_thread
-from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
-from agentraft_ray.identity import digest
-from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.providers import (
+from agentraft_ray._blocking import in_thread
+from agentraft_ray._identity import digest
+from agentraft_ray._providers import (
     DEFAULT_MODELS,
     LOCAL,
     PROVIDERS,
@@ -27,7 +25,10 @@ from agentraft_ray.providers import (
     find,
     secrets_of,
 )
-from agentraft_ray.providers.models import traits_of
+from agentraft_ray._providers.models import traits_of
+from agentraft_ray._tracebacks import described
+from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
+from agentraft_ray.limits import Limits, ProviderLimits
 from agentraft_ray.taxonomy import (
     FREE,
     MAX_EVIDENCE,
@@ -40,16 +41,15 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.tracebacks import described
+from agentraft_ray.verifier._content import render, windows
+from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
+from agentraft_ray.verifier._prices import OWN_CALL, Billing, PriceTable
+from agentraft_ray.verifier._prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, PromptContext, question, system_prompt, user_prompt
+from agentraft_ray.verifier._quoting import evidence_line, quoted
+from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
+from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
 from agentraft_ray.verifier.calibration import Calibration
-from agentraft_ray.verifier.content import render, windows
-from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
-from agentraft_ray.verifier.prices import OWN_CALL, Billing, PriceTable
-from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, PromptContext, question, system_prompt, user_prompt
-from agentraft_ray.verifier.quoting import evidence_line, quoted
-from agentraft_ray.verifier.threshold import DEFAULT_THRESHOLD, ThresholdVerifier
-from agentraft_ray.verifier.untrusted_text import visible
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
@@ -324,7 +324,7 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
     """
     found = find(environ)
     if found is not None and found.provider == LOCAL:
-        from agentraft_ray.verifier.vllm.verifier import VLLMVerifier  # noqa: PLC0415 - only for a local model
+        from agentraft_ray.verifier.vllm._verifier import VLLMVerifier  # noqa: PLC0415 - only for a local model
 
         return VLLMVerifier(found.model)
     return None if found is None else LLMVerifier(provider=found.provider, model=found.model, region=found.region)

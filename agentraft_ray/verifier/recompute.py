@@ -12,16 +12,16 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
-from agentraft_ray.blocking import in_thread, is_async
+from agentraft_ray._blocking import in_thread, is_async
+from agentraft_ray._values.instances import json_like
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.values.instances import json_like
+from agentraft_ray.verifier._content import fields_of, structured
+from agentraft_ray.verifier._mentions import mentions
+from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, listed, nonblocking, settable
-from agentraft_ray.verifier.content import fields_of, structured
-from agentraft_ray.verifier.mentions import mentions
-from agentraft_ray.verifier.quoting import escaped, evidence_line, listing, quoted
 
 __all__ = ["NOT_COMPUTABLE", "RecomputeVerifier"]
 

@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.verifier._content import leaves, pieces, render, structured
+from agentraft_ray.verifier._quoting import escaped, evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
-from agentraft_ray.verifier.content import leaves, pieces, render, structured
-from agentraft_ray.verifier.quoting import escaped, evidence_line, quoted
 
 __all__ = ["RulesVerifier"]
 

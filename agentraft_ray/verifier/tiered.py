@@ -11,7 +11,7 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import GIVEN, CalibrationSummary, Verifier, VerifyInput, ask, nonblocking, rest_of, settable
 from agentraft_ray.verifier.rules import RulesVerifier
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 __all__ = ["BORDERLINE_BELOW", "TieredVerifier"]
 

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.training.chats import BadLine, Chat, read_chats
 from benchmarks.actions.replay import Outcome, Write, replay
 from benchmarks.figures_file import write_figures
 from benchmarks.machine import describe_machine

@@ -12,14 +12,14 @@ from typing import Any
 import msgspec
 
 from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray._training.chats import Chat
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView
 from agentraft_ray.errors import AgentRaftError, CallFailed
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.training.chats import Chat
 from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier
-from agentraft_ray.verifier.trace_sources import messages_of
+from agentraft_ray.verifier._trace_sources import messages_of
 
 __all__ = ["Outcome", "Write", "corrupted", "replay"]
 

@@ -28,11 +28,11 @@ from agentraft_ray import (
 )
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.verifier._content import structured
 from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.completeness import CompletenessVerifier
 from agentraft_ray.verifier.composite import QuorumVerifier
-from agentraft_ray.verifier.content import structured
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.schema import SchemaVerifier
 from benchmarks.agents.answers import RECORDED, RECORDED_BY, AgentGone, Answers, Banked, Recorded, Served

@@ -32,17 +32,17 @@ import msgspec
 import redis
 
 from agentraft_ray import RunResult, Task
-from agentraft_ray.checkpoint.codec import decode_output
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.records import AttemptFailed, Record, RolledBack, RunFinished, StepCommitted
+from agentraft_ray._protocol.state import fold
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.identity import digest
 from agentraft_ray.pipeline import Pipeline
-from agentraft_ray.protocol.records import AttemptFailed, Record, RolledBack, RunFinished, StepCommitted
-from agentraft_ray.protocol.state import fold
-from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import FailureCause
 from benchmarks.chaos.strikes import COORDINATORS, WORKERS, Fault, Strike, Striker, Watch
 from benchmarks.chaos.work import BEGAN, GOAL, JUDGED, PIPELINE, TROUBLE, TROUBLES, Line, Tally, expected_values, inputs_of, read_all

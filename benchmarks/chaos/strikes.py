@@ -14,13 +14,13 @@ from typing import NamedTuple
 import msgspec
 import redis
 
+from agentraft_ray._protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Pong, decode
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
+from agentraft_ray.checkpoint._scripts import Keys
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.scripts import Keys
 from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.protocol.records import OwnerClaimed, Record, RunFinished, StepCommitted, decode_record
 from benchmarks.chaos.work import Tally
 
 __all__ = ["COORDINATORS", "STALL_S", "WORKERS", "Fault", "Strike", "Striker", "Watch", "is_progress"]

@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray._identity import digest
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.identity import digest
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import Cost, VerificationResult

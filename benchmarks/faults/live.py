@@ -13,9 +13,9 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray import Coordinator, LLMVerifier, Pipeline, RulesVerifier, RunResult, Step, StepContext, TieredVerifier, Verifier, wrap
+from agentraft_ray._providers import secrets_of
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality, Task
-from agentraft_ray.providers import secrets_of
 from agentraft_ray.taxonomy import FREE, Advice, Cost, FaultKind, VerdictKind, VerificationResult
 from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier.base import ask

@@ -15,12 +15,12 @@ from concurrent import futures
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import AnyEvent, RunStep, StepReturned, Tick, VerdictReturned, Verify
+from agentraft_ray._protocol.plan import PlanSpec, Policies, StepSpec, fingerprint_of
+from agentraft_ray._protocol.records import OwnerClaimed, Record, RunAdmitted, TaskRecord, encode_record
+from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.protocol.machine import RunMachine
-from agentraft_ray.protocol.messages import AnyEvent, RunStep, StepReturned, Tick, VerdictReturned, Verify
-from agentraft_ray.protocol.plan import PlanSpec, Policies, StepSpec, fingerprint_of
-from agentraft_ray.protocol.records import OwnerClaimed, Record, RunAdmitted, TaskRecord, encode_record
-from agentraft_ray.protocol.state import RunState, fold
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier
 from benchmarks.faults.scenario import OUTPUTS, TRIALS_MAX, TRUTH, VERIFIERS_MAX, Kind, Scenario, TrialModel, check_count

@@ -11,9 +11,9 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum, IntEnum
 from typing import Any, Final
 
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray._identity import digest
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.identity import digest
 from agentraft_ray.limits import Limits
 
 __all__ = [

@@ -20,14 +20,8 @@ import msgspec
 import redis
 
 from agentraft_ray import RedisCheckpointStore, Task, wrap
-from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.codec import decode_output, encode_output
-from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.scripts import Keys
-from agentraft_ray.cluster import Cluster
-from agentraft_ray.errors import AgentRaftError, LogCorrupted
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol.records import (
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     OwnerClaimed,
@@ -37,7 +31,13 @@ from agentraft_ray.protocol.records import (
     StepCommitted,
     decode_record,
 )
-from agentraft_ray.protocol.state import RunState
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.checkpoint._scripts import Keys
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from benchmarks.machine import Machine, describe_machine
 from benchmarks.million.work import Rates, moves_of, right_output, solution_move, start
 from benchmarks.processes import rss_bytes

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from agentraft_ray import RulesVerifier, Verifier
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.verifier import EntailmentVerifier, GroundingVerifier
-from agentraft_ray.verifier.calibration.measurement import verifier_at
+from agentraft_ray.verifier.calibration._measurement import verifier_at
 from agentraft_ray.verifier.entailment import missing_packages
 from benchmarks.environments import ROOT, VLLM, python_of
 from benchmarks.figures_file import write_figures

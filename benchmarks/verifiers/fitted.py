@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from agentraft_ray.training.fitting import fit
+from agentraft_ray._training.fitting import fit
 from agentraft_ray.verifier import LabelledCase
 from agentraft_ray.verifier.entailment import READER, ModelName
 from agentraft_ray.verifier.fitted import Head, right_shares

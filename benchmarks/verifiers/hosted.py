@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 from agentraft_ray import LLMVerifier, Step, Task, VerifyInput
-from agentraft_ray.providers import ProviderLimits
+from agentraft_ray._providers import ProviderLimits
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier.prompt import CONTEXT_CHARS_MAX, SYSTEM, question, user_prompt
+from agentraft_ray.verifier._prompt import CONTEXT_CHARS_MAX, SYSTEM, question, user_prompt
 
 __all__ = ["Verdict", "model_server", "package_alone", "verifier_of"]
 

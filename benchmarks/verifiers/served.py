@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import Pipeline, Step, Task, VerifyInput, wrap
-from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import classifier_texts
-from agentraft_ray.verifier.vllm.gpu import quickest_dtype
-from agentraft_ray.verifier.vllm.models import servable_path
-from agentraft_ray.verifier.vllm.process import local_engines
-from agentraft_ray.verifier.vllm.settings import Engines
+from agentraft_ray.verifier._prompt import classifier_texts
+from agentraft_ray.verifier.vllm._gpu import quickest_dtype
+from agentraft_ray.verifier.vllm._models import servable_path
+from agentraft_ray.verifier.vllm._process import local_engines
+from agentraft_ray.verifier.vllm._settings import Engines
 from benchmarks.environments import ROOT
 from benchmarks.verifiers.load import Load, load_of
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.messages import AcquirePermit, Call
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import AcquirePermit, Call
 
 SCOPE = "report/draft"
 POLICY = BreakerPolicy(failure_threshold=3, runs_min=1, cooldown_s=10.0, probe_ttl_s=20.0)

@@ -9,6 +9,11 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from agentraft_ray import Pipeline, RulesVerifier, Verifier
+from agentraft_ray._identity import OwnerToken, digest
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import Call, RunStep, Verify
+from agentraft_ray._protocol.records import Payload, TaskRecord
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Loaded,
@@ -21,15 +26,10 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.identity import OwnerToken, digest
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.machine import RunMachine
-from agentraft_ray.protocol.messages import Call, RunStep, Verify
-from agentraft_ray.protocol.records import Payload, TaskRecord
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 
 WAIT_S = 10.0
 TASK = TaskRecord("the goal", encode_output({"n": 1}), "task-1")

@@ -19,6 +19,12 @@ from typing import Any
 from redis.exceptions import ConnectionError as ConnectionLost
 
 from agentraft_ray import Event, Pipeline, RulesVerifier, RunResult, Step, Task, Verifier
+from agentraft_ray._protocol.records import Record, RunFinished, StepCommitted, decode_record
+from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._runtime.commands import approval_command, cancel_command
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray._runtime.definitions import Definition
+from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.checkpoint_store import CheckpointStoreActor, ClusterStore, StoreSpec, open_store
@@ -31,22 +37,16 @@ from agentraft_ray.actors.rpc.peer import Channel, ClientReceiver, PeerLost
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.checkpoint._connections import Reply
+from agentraft_ray.checkpoint._scripts import TRANSITION, frame, sha1
 from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
-from agentraft_ray.checkpoint.connections import Reply
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import LoopState, RedisCheckpointStore
-from agentraft_ray.checkpoint.scripts import TRANSITION, frame, sha1
-from agentraft_ray.cluster.client import CoordinatorClient, Subscriber
+from agentraft_ray.cluster._client import CoordinatorClient, Subscriber
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import Record, RunFinished, StepCommitted, decode_record
-from agentraft_ray.protocol.state import RunState, fold
-from agentraft_ray.runtime.commands import approval_command, cancel_command
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.runtime.definitions import Definition
-from agentraft_ray.runtime.run_log import task_record
-from agentraft_ray.telemetry.tracing import current_trace
+from agentraft_ray.telemetry._tracing import current_trace
 from tests.actors.channels import LocalChannel
 
 WAIT_S = 20.0

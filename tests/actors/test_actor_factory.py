@@ -12,7 +12,7 @@ import pytest
 from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.supervisor import ChildSpec
-from agentraft_ray.cluster.deployment import NameTaken, Placement, RayActorFactory
+from agentraft_ray.cluster._deployment import NameTaken, Placement, RayActorFactory
 
 ACTORS = ("store", "breaker", "worker")
 

@@ -10,11 +10,11 @@ from dataclasses import replace
 
 import pytest
 
+from agentraft_ray._protocol.messages import PermitDenied, PermitGranted
 from agentraft_ray.actors.breaker import client
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.breaker import LocalPermit, Permit
-from agentraft_ray.protocol.messages import PermitDenied, PermitGranted
 from tests.actors.breaker_cluster import POLICY, SCOPE, ActorPeer, Cluster, command
 from tests.actors.local_cluster import until
 

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import ErrorType, EventType, Step, VerificationResult, VerifyInput
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LIMITS, Client, LocalCluster

@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task
+from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray.actors.rpc.messages import Outcome
-from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.client.coordinator import BlockingRunHandle
-from agentraft_ray.cluster.results import Results
+from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray.client._coordinator import BlockingRunHandle
+from agentraft_ray.cluster._results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
-from agentraft_ray.runtime.event_loop import EventLoopThread
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import COMPILED, FakeCoordinator, client_of, cluster_of, coordinator_of
 

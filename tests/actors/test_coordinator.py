@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, RetryPolicy, RulesVerifier, Step, Task, Vote
+from agentraft_ray._protocol.records import OwnerClaimed, Wait
+from agentraft_ray._runtime.forking import fork
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster.autoscaler import Figures, Groups
+from agentraft_ray.cluster._autoscaler import Figures, Groups
 from agentraft_ray.errors import ErrorType, LogCorrupted
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import OwnerClaimed, Wait
-from agentraft_ray.runtime.forking import fork
-from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.verifier import CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.base import VerifyInput

@@ -23,11 +23,12 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.client.coordinator import Coordinator
-from agentraft_ray.cluster import Cluster, ray_session
-from agentraft_ray.cluster.client import CoordinatorClient, Subscription
-from agentraft_ray.cluster.deployment import coordinator_settings
-from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import _ray_session as ray_session
+from agentraft_ray.cluster._client import CoordinatorClient, Subscription
+from agentraft_ray.cluster._deployment import coordinator_settings
+from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.errors import StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
@@ -282,7 +283,7 @@ def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> 
 PROGRAM = """
 import asyncio, threading
 from concurrent.futures import ThreadPoolExecutor
-from agentraft_ray.cluster import cluster
+from agentraft_ray.cluster import _cluster as cluster
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of
 
 left, closes = cluster_of(FakeCoordinator()), threading.Event()

@@ -9,6 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray._protocol.messages import StepRaised, StepReturned
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.actors import hosting, pipelines
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines
@@ -17,9 +20,6 @@ from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import FingerprintMismatch
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.messages import StepRaised, StepReturned
-from agentraft_ray.protocol.plan import Plan
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from agentraft_ray.verifier import SchemaVerifier
 from tests.actors.hosted import Client
 from tests.ray.pipelines import COUNT_3

@@ -14,11 +14,11 @@ from agentraft_ray.actors.rpc.messages import EngineState, Returning, Score, Sco
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.verifier import ClusterEngines
 from agentraft_ray.actors.vllm import VLLMSettings, VLLMVerifierActor
-from agentraft_ray.cluster.deployment import EngineActors, wanted_in
+from agentraft_ray.cluster._deployment import EngineActors, wanted_in
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.vllm.process import EngineReady
-from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+from agentraft_ray.verifier.vllm._process import EngineReady
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 from tests.actors.channels import LocalChannel
 from tests.actors.hosted import until
 from tests.actors.local_cluster import QUICK

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from agentraft_ray import Step
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import PeerLost
-from agentraft_ray.cluster.autoscaler import Demand, Figures, Groups, GroupSize, resize
-from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
-from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.cluster._autoscaler import Demand, Figures, Groups, GroupSize, resize
+from agentraft_ray.cluster._deployment import Deployment, coordinator_settings
+from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 IDLE_S = 10.0

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import pytest
 
 from agentraft_ray import Step
+from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._runtime.commands import answer_command
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import CallRecorded
-from agentraft_ray.runtime.commands import answer_command
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LocalCluster, until
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, MockVerifier, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray._protocol.messages import StepRaised, StepReturned
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.outputs import AncestorOutputs, History
 from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
+from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.codec import decode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.protocol.messages import StepRaised, StepReturned
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray.runtime.outputs import AncestorOutputs, History
 from agentraft_ray.taxonomy import VerificationResult
 from tests.actors.hosted import at_work, compiled
 from tests.store.servers import TestServer, binaries, running
@@ -195,7 +195,7 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
 @pytest.mark.parametrize("key", [None, KEY], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("size", [1, 5_000], ids=["inline", "blobs"])
 async def test_a_worker_reads_what_did_not_travel(store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
 
     async def looks(ctx: StepContext) -> Any:
         return [len(ctx.outputs[name]) for name in "aed"], ctx.task.inputs, len(ctx.outputs)

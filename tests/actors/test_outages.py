@@ -9,9 +9,9 @@ from collections import Counter
 import pytest
 
 from agentraft_ray import Step
+from agentraft_ray._protocol.records import RunParked
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import RunParked
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import until
 

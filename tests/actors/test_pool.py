@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.messages import Call, RunStep, StepRaised, StepReturned
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,
@@ -21,8 +23,6 @@ from agentraft_ray.actors.rpc.messages import (
     StepWaits,
 )
 from agentraft_ray.actors.rpc.pool import Pool
-from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import Call, RunStep, StepRaised, StepReturned
 from agentraft_ray.taxonomy import FailureCause
 from tests.actors.local_cluster import QUICK, until
 from tests.actors.scripted_peer import Scripted

@@ -6,6 +6,8 @@ import asyncio
 from typing import Any
 
 from agentraft_ray import Step
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.messages import Call, RunStep, StepReturned
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     DefinitionMissing,
@@ -17,9 +19,7 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.worker import WorkerActor
-from agentraft_ray.identity import OwnerToken
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.messages import Call, RunStep, StepReturned
 from tests.actors.channels import LocalChannel
 from tests.actors.hosted import Client, compiled, worker
 from tests.actors.local_cluster import until

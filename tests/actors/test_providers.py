@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Criticality, Step, TieredVerifier
+from agentraft_ray._protocol.records import OutputProposed, RunParked, RunResumed
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.records import OutputProposed, RunParked, RunResumed
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LLMVerifier
@@ -31,8 +31,8 @@ WAITS = replace(LIMITS, max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.2)
-    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._BUSY_RETRY_S", 0.1)
+    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.2)
+    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._BUSY_RETRY_S", 0.1)
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ async def test_the_time_that_a_provider_names_holds_for_every_verifier_of_the_cl
 async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries_first(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     gate, under_way, most = asyncio.Event(), [0], [0]
 
     async def script(asked: Asked) -> Reply:
@@ -116,7 +116,7 @@ async def test_parked_runs_continue_when_the_time_has_come_and_one_request_tries
 async def test_a_run_is_given_back_when_short_waits_have_no_end(
     start: Start, times: int, status: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     failure = VerifierFault(FaultKind.RATE_LIMITED, "slow down", "p:m", retry_after_s=0.02)
     asked = itertools.count()
     limited = CallableVerifier(lambda _: next(asked) >= times or VerificationResult.fault("slow down", failure=failure))
@@ -198,8 +198,8 @@ async def test_a_limiter_stays_shut_over_the_deaths_of_those_who_know_it(start: 
 async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for_ever(
     start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
-    monkeypatch.setattr("agentraft_ray.breaker.scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray.breaker._scoped._PROBE_TTL_IN_CALLS", 1.0 / PROVIDER_LIMITS.call_timeout_s)
     gate = asyncio.Event()
 
     async def script(asked: Asked) -> Reply:

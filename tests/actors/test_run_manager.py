@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Pipeline, Step
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster.client import Subscriber
+from agentraft_ray.cluster._client import Subscriber
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.runtime.definitions import Definition
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors import local_cluster
 from tests.actors.conftest import Start
@@ -537,7 +537,7 @@ async def _rewind(reader: object, run_id: str, count: int, *, is_claimed: bool =
     `is_claimed`, and before it had finished if it `is_open`."""
     import redis
 
-    from agentraft_ray.identity import GENESIS, chain
+    from agentraft_ray._identity import GENESIS, chain
 
     pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=reader.url.removeprefix("unix://"))  # type: ignore[attr-defined]
     keys = reader.keys.run(run_id)  # type: ignore[attr-defined]

@@ -9,22 +9,22 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, Verifier, VerifyInput
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import AcquirePermit, AnyEvent, PermitDenied, PermitGranted, StepReturned, VerdictReturned
+from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.commands import cancel_command
+from agentraft_ray._runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
+from agentraft_ray._runtime.local_breakers import LocalBreakers
+from agentraft_ray._runtime.managed_run import ManagedRun
+from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
-from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
-from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.machine import RunMachine
-from agentraft_ray.protocol.messages import AcquirePermit, AnyEvent, PermitDenied, PermitGranted, StepReturned, VerdictReturned
-from agentraft_ray.protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
-from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.commands import cancel_command
-from agentraft_ray.runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
-from agentraft_ray.runtime.local_breakers import LocalBreakers
-from agentraft_ray.runtime.managed_run import ManagedRun
-from agentraft_ray.runtime.scheduler import Scheduler
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors.hosted import TASK, Damaged

@@ -38,26 +38,27 @@ from agentraft_ray import (
     step,
     wrap,
 )
+from agentraft_ray._api import PolicyOptions
+from agentraft_ray._providers.base import ProviderConfig, SdkClient
+from agentraft_ray._providers.models import Thinking, traits_of
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.worker import WorkerSettings
-from agentraft_ray.api import PolicyOptions
-from agentraft_ray.cluster import Cluster, ray_session
-from agentraft_ray.cluster.deployment import Deployment, coordinator_settings
-from agentraft_ray.cluster.settings import ClusterOptions, ClusterSettings, settings_of
-from agentraft_ray.cluster.stores import store_of
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import _ray_session as ray_session
+from agentraft_ray.cluster._deployment import Deployment, coordinator_settings
+from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
+from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
-from agentraft_ray.providers.base import ProviderConfig, SdkClient
-from agentraft_ray.providers.models import Thinking, traits_of
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
-from agentraft_ray.runtime.definitions import Definition
-from agentraft_ray.serve.cluster_host import ClusterHost, opened_on_cluster
+from agentraft_ray.serve._cluster_host import ClusterHost, opened_on_cluster
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import WAIT_S, path_to, until
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of
@@ -434,7 +435,7 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Deployment]:
     monkeypatch.setattr(ray_session, "node_id", lambda: "this node")
     monkeypatch.setattr(ray_session, "may_place_verifiers_first", lambda _: True)
     monkeypatch.setattr(ray_session, "has_gpus", lambda _: False)
-    monkeypatch.setattr("agentraft_ray.cluster.deployment.RayMeter", str)
+    monkeypatch.setattr("agentraft_ray.cluster._deployment.RayMeter", str)
     return lambda **given: Deployment(settings := settings_of(**given), coordinator_settings(settings))
 
 

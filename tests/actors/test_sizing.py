@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.cluster.ray_session import default_workers
-from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.cluster._ray_session import default_workers
+from agentraft_ray.cluster._settings import settings_of
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, Cost, Criticality, FreshCalibration, Step
+from agentraft_ray._protocol.messages import VerdictReturned
+from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.protocol.messages import VerdictReturned
-from agentraft_ray.protocol.records import StepCommitted
 from agentraft_ray.taxonomy import Allowance, VerdictKind
 from agentraft_ray.verifier import CachedVerifier, QuorumVerifier
 from tests.actors import hosted

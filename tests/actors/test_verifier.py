@@ -21,14 +21,14 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.messages import VerdictReturned
+from agentraft_ray._protocol.records import Payload, StepCommitted, decode_record
+from agentraft_ray._runtime import step_runner
 from agentraft_ray.actors import hosting
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Returning
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol.messages import VerdictReturned
-from agentraft_ray.protocol.records import Payload, StepCommitted, decode_record
-from agentraft_ray.runtime import step_runner
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from tests.actors.hosted import Client, compiled, until, verifier
 
@@ -222,7 +222,7 @@ async def test_a_tier_above_gives_the_second_opinion() -> None:
 
 @pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
 async def test_suspects_tasks_and_ancestors_are_read_from_the_store(max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes)
 
     async def looks(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning=f"{request.output[:6]} {request.task.goal} {[output[:6] for _, output in request.history]}")

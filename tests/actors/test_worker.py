@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext
+from agentraft_ray._protocol.messages import StepRaised, StepReturned
+from agentraft_ray._runtime import step_runner
+from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Returning, decode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.worker import WorkerActor
-from agentraft_ray.checkpoint.codec import decode_output, encode_output
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.messages import StepRaised, StepReturned
-from agentraft_ray.runtime import step_runner
-from agentraft_ray.runtime.lending import waits_for_run
 from tests.actors.hosted import Client, at_work, compiled, until, worker
 
 ONE_THREAD = Limits(max_step_threads=1)

@@ -12,7 +12,7 @@ from pydantic_ai.usage import RequestUsage
 
 from agentraft_ray import Coordinator, Pipeline, RunResult, Step, Task, wrap
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.crashes import CrashingHost, Reviewer
+from agentraft_ray.testing._crashes import CrashingHost, Reviewer
 from agentraft_ray.verifier import CallableVerifier
 
 TASK = Task("Go", id="run")

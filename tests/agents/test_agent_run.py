@@ -17,7 +17,7 @@ from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
-from agentraft_ray.testing.crashes import CrashingHost
+from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.verifier import CallableVerifier, VerifyInput
 from tests.agents.scripted_pydantic_ai import TASK, TOKENS, Reply, coordinator_of, model_of, run_step, scripted, transcript
 

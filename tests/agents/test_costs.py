@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, Cost, Pipeline, Price, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.agents.adapter import step_function, within
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.verifier import Completion
 from tests.unit.judges import Model, judge, says
 

@@ -46,7 +46,7 @@ from pydantic import BaseModel, field_validator
 from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.testing.crashes import CrashingHost
+from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 from agentraft_ray.testing.replay import check_replay
 from agentraft_ray.verifier import CallableVerifier

@@ -18,13 +18,13 @@ from agents.mcp import MCPServerStdio
 from pydantic import BaseModel
 
 from agentraft_ray import ErrorType, Pipeline, RunResult, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
+from agentraft_ray._protocol import outage
 from agentraft_ray.agents import current_step, openai_agents
 from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.protocol import outage
-from agentraft_ray.testing.crashes import CrashingHost
+from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.replay import check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.openai_backend import TOKENS, Asked, Backend, Say, steps

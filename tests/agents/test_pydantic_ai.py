@@ -37,7 +37,7 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing.model_server import ModelServer
 from agentraft_ray.testing.model_server import Reply as HttpReply
-from agentraft_ray.verifier.prices import Price
+from agentraft_ray.verifier._prices import Price
 from tests.agents.scripted_pydantic_ai import TASK, TOKENS, coordinator_of, model_of, run_step, scripted
 
 PNG = b"\x89PNG\r\n\x1a\n\xff"

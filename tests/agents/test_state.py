@@ -26,7 +26,7 @@ from hypothesis import strategies as st
 from langchain_core.documents import Document
 
 from agentraft_ray import NonRetryableError, StepContext, Task
-from agentraft_ray.agents.state import AgentState
+from agentraft_ray.agents._state import AgentState
 
 CTX = StepContext(Task("Go", {"customer": "Ada"}))
 
@@ -204,7 +204,7 @@ def test_snapshot_is_restored_in_another_process() -> None:
     script = """
 import sys, dataclasses
 from agentraft_ray import StepContext, Task
-from agentraft_ray.agents.state import AgentState
+from agentraft_ray.agents._state import AgentState
 def main():
     @dataclasses.dataclass
     class Line:

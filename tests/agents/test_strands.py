@@ -32,10 +32,10 @@ from strands.tools.mcp import MCPClient
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray import ErrorType, Pipeline, Price, RunResult, Step, StepContext, Task, VerificationResult, wrap
+from agentraft_ray._protocol import outage
 from agentraft_ray.agents import current_step, strands
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.protocol import outage
-from agentraft_ray.testing.crashes import CrashingHost
+from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.model_server import Reply
 from agentraft_ray.testing.replay import check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Task, wrap
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.records import OwnerClaimed, Record, StepCommitted
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol.records import OwnerClaimed, Record, StepCommitted
-from agentraft_ray.runtime.run_log import RunLogs
 from benchmarks.chaos import campaign as report
 from benchmarks.chaos.campaign import Audited, Case, Findings, Runs, audit, faults, trouble_of
 from benchmarks.chaos.kill9 import plan_kills, run_kills, twice_in_one_process

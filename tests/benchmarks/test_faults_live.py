@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import RulesVerifier, TieredVerifier
+from agentraft_ray._providers import connections
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.providers import connections
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 from agentraft_ray.verifier.base import Verifier, VerifyInput

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agentraft_ray._protocol.records import AttemptRejected, StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Step, Task
-from agentraft_ray.protocol.records import AttemptRejected, StepCommitted, decode_record
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.composite import QuorumVerifier

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, wrap
-from agentraft_ray.checkpoint.codec import decode_output, encode_output
+from agentraft_ray._identity import GENESIS, chain, digest
+from agentraft_ray._protocol.records import StepCommitted, decode_record, encode_record
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.identity import GENESIS, chain, digest
-from agentraft_ray.protocol.records import StepCommitted, decode_record, encode_record
 from benchmarks.million.command import Audit, Findings, Game, audit, lines, shortfalls
 from benchmarks.million.work import Rates, after, chance, is_legal, moves_of, next_move, solution_move, start
 

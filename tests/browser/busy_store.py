@@ -9,14 +9,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from agentraft_ray import Event, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray._runtime.compiled_pipeline import RunSettings, plan_of_pipeline
+from agentraft_ray._runtime.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster.settings import made
+from agentraft_ray.cluster._settings import made
 from agentraft_ray.limits import Limits
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, plan_of_pipeline
-from agentraft_ray.runtime.run_log import RunLogs, task_record
-from agentraft_ray.serve.server import serving
-from agentraft_ray.serve.services import ReadOnlyHost, Services
+from agentraft_ray.serve._server import serving
+from agentraft_ray.serve._services import ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 
 STEPS = 7

@@ -12,7 +12,7 @@ pytest.importorskip("selenium")
 
 from agentraft_ray import ErrorType
 from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.cases import write_cases
+from agentraft_ray.verifier.calibration._cases import write_cases
 from tests.browser.conftest import SHOTS, Page, Threaded
 from tests.browser.measuring import busy_server, felt, shows
 from tests.serve.served import BOSS, READER, TOKENS, gate

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from agentraft_ray._cli.main import main
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.cli.main import main
 
 MORE = """
 from dataclasses import dataclass

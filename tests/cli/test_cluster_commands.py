@@ -41,7 +41,7 @@ def environment_of(place: Path) -> dict[str, str]:
 
 def start(place: Path, *words: str) -> subprocess.Popen[str]:
     """A command in `place`, whose Ray, token and store are its own."""
-    command = [sys.executable, "-m", "agentraft_ray.cli", *words, "--json"]
+    command = [sys.executable, "-m", "agentraft_ray", *words, "--json"]
     return subprocess.Popen(command, cwd=place, env=environment_of(place), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 

@@ -25,11 +25,11 @@ import click
 import pytest
 
 from agentraft_ray import Pipeline, RunResult, Step, Task, wrap
-from agentraft_ray.cli.main import cli
-from agentraft_ray.cli.output import worst
+from agentraft_ray._cli.main import cli
+from agentraft_ray._cli.output import worst
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig, RunNotFound
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
 from tests.cli.conftest import Said
 
 Agentraft = Callable[..., Said]
@@ -40,7 +40,7 @@ pytestmark = pytest.mark.server
 def start(project: Path, *words: str, **environment: str) -> subprocess.Popen[str]:
     """The command as a process of its own."""
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none", **environment}
-    command = [sys.executable, "-m", "agentraft_ray.cli", *words]
+    command = [sys.executable, "-m", "agentraft_ray", *words]
     return subprocess.Popen(command, cwd=project, env=settings, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
@@ -663,7 +663,7 @@ def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(agentraft: 
 def test_a_run_in_one_process_does_without_ray(project: Path) -> None:
     script = (
         "import sys\n"
-        "from agentraft_ray.cli.main import main\n"
+        "from agentraft_ray._cli.main import main\n"
         "try: main(['run', 'memo', '--goal', 'rollbacks', '--quiet'])\n"
         "except SystemExit as ended: assert not ended.code, ended.code\n"
         "assert 'ray' not in sys.modules"
@@ -678,7 +678,7 @@ def test_the_overview_loads_neither_ray_nor_a_web_framework(agentraft: Agentraft
     assert re.fullmatch(r"agentraft, version \d+\.\d+\.\d+\n", agentraft("--version").out)
     script = (
         "import sys\n"
-        "from agentraft_ray.cli.main import main\n"
+        "from agentraft_ray._cli.main import main\n"
         "try: main(['--help'])\n"
         "except SystemExit: pass\n"
         "heavy = {'ray', 'fastapi', 'pydantic', 'redis', 'uvicorn'} & set(sys.modules)\n"

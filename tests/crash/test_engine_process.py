@@ -17,9 +17,9 @@ from types import SimpleNamespace
 import pytest
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier.vllm import process as engine_process
-from agentraft_ray.verifier.vllm.process import EngineChannel, EngineProcess, LocalEngines, Start
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm import _process as engine_process
+from agentraft_ray.verifier.vllm._process import EngineChannel, EngineProcess, LocalEngines, Start
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 ROOT = Path(__file__).resolve().parents[2]
 WAIT_S = 30.0
@@ -44,8 +44,8 @@ class VLLMEngine:
     def take(self, message): pass
     def step(self): exec(os.environ["STEP"])
 
-sys.modules["agentraft_ray.verifier.vllm.engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
-from agentraft_ray.verifier.vllm import host
+sys.modules["agentraft_ray.verifier.vllm._engine"] = types.SimpleNamespace(VLLMEngine=VLLMEngine)
+from agentraft_ray.verifier.vllm import _host as host
 host._ORPHAN_LOOK_S, host._STEP_S_MAX = 0.05, 0.2
 host.main(int(sys.argv[1]))
 """
@@ -154,8 +154,8 @@ def test_an_engine_ends_with_its_program_however_that_ends(vllm: Callable[[str],
     told = vllm(LOADING)
     program = (
         "import time\n"
-        "from agentraft_ray.verifier.vllm.process import EngineProcess\n"
-        "from agentraft_ray.verifier.vllm.settings import EngineSettings\n"
+        "from agentraft_ray.verifier.vllm._process import EngineProcess\n"
+        "from agentraft_ray.verifier.vllm._settings import EngineSettings\n"
         "engine = EngineProcess(EngineSettings(model='/models/judge'))\n"
         "time.sleep(3600)\n"
     )

@@ -22,9 +22,9 @@ import pytest
 import yaml
 
 from agentraft_ray import Task, wrap
-from agentraft_ray.cluster.settings import ClusterSettings
+from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.runtime.import_paths import import_object
 from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
 from tests.deploy.kuberay import SCHEMAS, cluster_of, pods, refused_by_kuberay, refused_by_policy
 

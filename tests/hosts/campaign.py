@@ -25,8 +25,8 @@ from pathlib import Path
 
 import redis
 
+from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted
 from agentraft_ray.checkpoint.embedded import find_server, settings
-from agentraft_ray.protocol.records import RunFinished, RunParked, StepCommitted
 from benchmarks.chaos.campaign import Audited, Case, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from agentraft_ray._providers import PROVIDERS
 from agentraft_ray.extras import EXTRAS
-from agentraft_ray.providers import PROVIDERS
 
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -108,7 +108,7 @@ def test_library_reports_missing_extras(python: Python) -> None:
     extras = {
         "from agentraft_ray.cluster import Cluster": "cluster",
         "from agentraft_ray.serve.app import create_app": "serve",
-        "from agentraft_ray.serve.server import run": "serve",
+        "from agentraft_ray.serve._server import run": "serve",
         "from agentraft_ray.serve.configured import application": "ray-serve",
         "from agentraft_ray.testing.adapter_conformance import check_agent": "openai",
         "GroundingVerifier()": "grounding",

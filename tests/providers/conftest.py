@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from agentraft_ray.providers import connections
+from agentraft_ray._providers import connections
 from agentraft_ray.testing.model_server import ModelServer
 from tests.certificates import one_authority  # noqa: F401 - a fixture
 

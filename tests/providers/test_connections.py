@@ -10,11 +10,11 @@ from contextlib import contextmanager
 
 import pytest
 
-from agentraft_ray.blocking import runtime_threads, user_threads
+from agentraft_ray._blocking import runtime_threads, user_threads
+from agentraft_ray._providers.connections import connections_here, guard_process
+from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.connections import connections_here, guard_process
-from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.providers.asking import PROVIDERS, request, verifier

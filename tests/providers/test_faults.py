@@ -9,10 +9,10 @@ from email.utils import formatdate
 
 import pytest
 
+from agentraft_ray._providers import PROVIDERS as PROVIDERS_KNOWN
+from agentraft_ray._providers.connections import guard_process
+from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers import PROVIDERS as PROVIDERS_KNOWN
-from agentraft_ray.providers.connections import guard_process
-from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
@@ -197,7 +197,7 @@ LIMITED = {
 async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_everybody(
     server: ModelServer, provider: str, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.5)
+    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.5)
     guard_process(ProcessGuard(lambda: 1000.0))  # no time passes
     server.script = lambda asked: Reply(status=429, message="slow down", headers={"Retry-After": str(seconds)})
     made = verifier(server, provider)

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from agentraft_ray.providers import PROVIDERS
+from agentraft_ray._providers import PROVIDERS
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow

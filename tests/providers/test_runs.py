@@ -9,12 +9,12 @@ from dataclasses import replace
 import pytest
 
 from agentraft_ray import Coordinator, Criticality, Limits, Pipeline, Step, StepContext, Task, TieredVerifier, wrap
+from agentraft_ray._protocol.records import RunParked, RunResumed, decode_record
+from agentraft_ray._providers.connections import guard_process
+from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.protocol.records import RunParked, RunResumed, decode_record
-from agentraft_ray.providers.connections import guard_process
-from agentraft_ray.runtime.provider_guard import ProcessGuard
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
 from tests.providers.asking import verifier
 
@@ -100,7 +100,7 @@ async def test_a_run_that_would_wait_for_an_hour_is_given_back_and_continues_whe
 
 
 async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.02))
     steps = Steps()
     async with asyncio.timeout(20):
@@ -111,7 +111,7 @@ async def test_a_run_whose_provider_limits_it_without_end_is_given_back(server: 
 
 
 async def test_a_submitted_run_continues_by_itself(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
     limits = Limits(verifier_wait_s=0.01, verifier_park_retry_s=3600.0)
@@ -124,7 +124,7 @@ async def test_a_submitted_run_continues_by_itself(server: ModelServer, monkeypa
 
 
 async def test_a_log_does_not_grow_while_its_run_asks_again_and_again(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(*[limited(0.02)] * 6, Reply(verdict=PASS))
     steps = Steps()
     result = await steps.coordinator(server).run(Task("t", id="run"))

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from agentraft_ray import ErrorType
-from agentraft_ray.providers import MAX_ADAPTATIONS, bedrock, complete
+from agentraft_ray._providers import MAX_ADAPTATIONS, bedrock, complete
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray.cluster import Cluster, deployment
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import MockVerifier
 

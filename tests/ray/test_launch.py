@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Task, wrap
-from agentraft_ray.cluster import Cluster, ray_session
-from agentraft_ray.cluster.settings import settings_of
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import _ray_session as ray_session
+from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, QUICKSTART
 from tests.ray.programs import PROGRAM_S
@@ -179,6 +180,6 @@ def test_another_process_joins_follows_approves_and_maps(cluster: Cluster, tmp_p
 
 
 def actors() -> list[str]:
-    from agentraft_ray.cluster import ray_session
+    from agentraft_ray.cluster import _ray_session as ray_session
 
     return ray_session.actor_names("")

@@ -15,7 +15,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.cluster import Cluster, deployment
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.errors import InvalidConfig
 from tests.ray.pipelines import HANGING, LINGERING, ON_ACCELERATOR, ON_GPU, QUICKSTART, Patient, executions
 from tests.ray.programs import has_ended

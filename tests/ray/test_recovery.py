@@ -17,7 +17,7 @@ from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.actors.rpc.ray_calls import RayPeer
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster.deployment import RayActorFactory
+from agentraft_ray.cluster._deployment import RayActorFactory
 from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
 
 pytestmark = pytest.mark.ray

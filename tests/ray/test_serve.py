@@ -12,9 +12,9 @@ import pytest
 from agentraft_ray import wrap
 from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.serve.cluster_host import ClusterHost
-from agentraft_ray.serve.server import serving
-from agentraft_ray.serve.services import Services
+from agentraft_ray.serve._cluster_host import ClusterHost
+from agentraft_ray.serve._server import serving
+from agentraft_ray.serve._services import Services
 from agentraft_ray.serve.settings import ServeSettings
 from tests.ray.pipelines import DELEGATING
 

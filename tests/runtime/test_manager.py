@@ -19,11 +19,11 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._runtime import command_queue
+from agentraft_ray._runtime.commands import cancel_command
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.runtime import command_queue
-from agentraft_ray.runtime.commands import cancel_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -167,8 +167,8 @@ async def test_cancelling_one_of_two_callers_does_not_drain_the_run() -> None:
 
 
 async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 0.01)
-    monkeypatch.setattr("agentraft_ray.runtime.manager._MAX_APPEND_RUNS", 1)
+    monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 0.01)
+    monkeypatch.setattr("agentraft_ray._runtime.manager._MAX_APPEND_RUNS", 1)
 
     class HangingStore(InMemoryCheckpointStore):
         async def append(self, entry: AppendEntry) -> Answer:

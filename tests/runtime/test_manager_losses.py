@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, RulesVerifier, Step, StepContext, Task
-from agentraft_ray.api import pipeline_factory
+from agentraft_ray._api import pipeline_factory
+from agentraft_ray._protocol.records import CommandTaken
+from agentraft_ray._runtime.commands import wake_command
+from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray._runtime.executor import LocalExecutor
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.managed_run import RunRequest
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.protocol.records import CommandTaken
-from agentraft_ray.runtime.commands import wake_command
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
-from agentraft_ray.runtime.executor import LocalExecutor
-from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.managed_run import RunRequest
-from agentraft_ray.runtime.manager import RunManager
-from agentraft_ray.runtime.run_log import task_record
 
 LIMITS = Limits()
 

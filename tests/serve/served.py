@@ -25,10 +25,10 @@ from agentraft_ray import (
     VerifyInput,
 )
 from agentraft_ray.client import Client
-from agentraft_ray.cluster.pipeline_references import load_reference
-from agentraft_ray.serve.auth import Approval, new_token
-from agentraft_ray.serve.server import ListenAddress, serving
-from agentraft_ray.serve.services import Host, LocalHost, ReadOnlyHost, Services
+from agentraft_ray.cluster._pipeline_references import load_reference
+from agentraft_ray.serve._auth import Approval, new_token
+from agentraft_ray.serve._server import ListenAddress, serving
+from agentraft_ray.serve._services import Host, LocalHost, ReadOnlyHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
 

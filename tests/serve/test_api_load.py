@@ -60,7 +60,7 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         TALLY: str(folder / "tally"),
     }
-    words = [sys.executable, "-m", "agentraft_ray.cli", "serve", "--port", "0", "--json", "--pipeline", PIPELINE]
+    words = [sys.executable, "-m", "agentraft_ray", "serve", "--port", "0", "--json", "--pipeline", PIPELINE]
     with subprocess.Popen(words, cwd=folder, env=settings, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         try:

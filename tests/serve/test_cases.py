@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.training.__main__ import main
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.cases import write_cases
+from agentraft_ray.verifier.calibration._cases import write_cases
 from tests.serve.served import BOSS, READER, TOKENS, served
 
 DOUBT = "rules said pass, and was 55% sure"

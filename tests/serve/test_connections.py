@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 
-from agentraft_ray.serve.server import listening
+from agentraft_ray.serve._server import listening
 from tests.serve.served import Served, served
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -97,7 +97,7 @@ def test_a_client_that_only_reads_takes_little_memory_with_many_audits(tmp_path:
 def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
     """`agentraft serve` with few files, in which the run "long" of a pipeline is under way; its process."""
     (folder / "steps.py").write_text(f"from agentraft_ray import Pipeline, Step\nlong = {pipeline}\n")
-    words = [sys.executable, "-m", "agentraft_ray.cli", "serve", "--port", "0", "--json", "--pipeline", "steps:long"]
+    words = [sys.executable, "-m", "agentraft_ray", "serve", "--port", "0", "--json", "--pipeline", "steps:long"]
     command = ["sh", "-c", f'ulimit -n {FILES} && exec "$@"', "sh", *words]
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
     with (folder / "log").open("w") as log:

@@ -26,17 +26,17 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray._identity import digest
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.client import Client
-from agentraft_ray.cluster.pipeline_references import load_reference
-from agentraft_ray.cluster.settings import made
+from agentraft_ray.cluster._pipeline_references import load_reference
+from agentraft_ray.cluster._settings import made
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
-from agentraft_ray.identity import digest
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
+from agentraft_ray.serve._auth import Approval, Approvers, approve, new_token, read_tokens
+from agentraft_ray.serve._guard import Rates
+from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
-from agentraft_ray.serve.auth import Approval, Approvers, approve, new_token, read_tokens
-from agentraft_ray.serve.guard import Rates
-from agentraft_ray.serve.services import LocalHost
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
 from agentraft_ray.verifier import Calibration, CallableVerifier, LabelledCase
 from tests.serve.served import BOSS, HERE, LIMITS, READER, SENDER, TOKENS, frames_of, gate, memo, served
@@ -376,7 +376,7 @@ async def test_a_stream_that_reconnects_misses_no_event_and_gets_none_twice() ->
 
 
 async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.serve.routes._HEARTBEAT_S", 0.05)
+    monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
     async with served() as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
@@ -398,7 +398,7 @@ async def test_a_silent_stream_says_that_it_is_there_and_ends_with_the_server(mo
 
 
 async def test_streams_are_limited_and_one_that_its_client_leaves_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.serve.routes._HEARTBEAT_S", 0.05)
+    monkeypatch.setattr("agentraft_ray.serve._routes._HEARTBEAT_S", 0.05)
     async with served(max_streams=1) as server:
         await server.submit("memo", run_id="r")
         async with server.client.stream("GET", "/v1/runs/r/events") as answer:
@@ -686,7 +686,7 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
 
 
 async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.serve.guard._BODY_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("agentraft_ray.serve._guard._BODY_TIMEOUT_S", 1.0)
     async with served(max_body_bytes=1_000) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
         assert "1,000 bytes" in refused(await server.client.post("/v1/runs", json=big), 413, "too-large")
@@ -707,7 +707,7 @@ async def test_requests_that_are_too_large_too_slow_or_too_many_are_refused(monk
             assert b" 408 " in await raw(chunked, b"1\r\n{\r\n")
             assert b" 408 " in await raw(b"Content-Length: 100\r\n\r\n{")
             assert b" 413 " in await raw(b"Content-Length: 100000\r\n\r\n{")
-    monkeypatch.setattr("agentraft_ray.serve.guard._BURST_S", 3_000.0)
+    monkeypatch.setattr("agentraft_ray.serve._guard._BURST_S", 3_000.0)
     async with served(requests_per_s=0.001) as server:
         answers = [await server.client.get("/v1/me") for _ in range(5)]
         assert [one.status_code for one in answers] == [200, 200, 200, 429, 429]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, SyncStepContext, Task
-from agentraft_ray.serve.auth import Approval, new_token
+from agentraft_ray.serve._auth import Approval, new_token
 from tests.serve.served import HERE, Served, big, served, tickets, trips
 
 SETTINGS = {"adopt_s": 3600.0}  # a decision must resume the run without the periodic adoption

@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray import ErrorType, Pipeline, Step, StepContext, Task, VerificationResult, VerifyInput, wrap
 from agentraft_ray.verifier import CallableVerifier
-from agentraft_ray.verifier.quoting import evidence_line, quoted
+from agentraft_ray.verifier._quoting import evidence_line, quoted
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, gate, served
 from tests.serve.support_desk import PIPELINES
 

@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol.journal import SEGMENT_BYTES
-from agentraft_ray.protocol.messages import CallAcknowledged, InnerCall, Replay, RunStep, StepAsked, StepCalled
-from agentraft_ray.protocol.records import CallRecorded, CallStage, ErrorInfo, Question, RunAdmitted, Wait, decode_record
-from agentraft_ray.protocol.state import fold
-from agentraft_ray.runtime import forking
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.journal import SEGMENT_BYTES
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, RunStep, StepAsked, StepCalled
+from agentraft_ray._protocol.records import CallRecorded, CallStage, ErrorInfo, Question, RunAdmitted, Wait, decode_record
+from agentraft_ray._protocol.state import fold
+from agentraft_ray._runtime import forking
 from agentraft_ray.taxonomy import Cost
 from tests.simulator.tally import EffectInFlight, Execution, Violation
 

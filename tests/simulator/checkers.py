@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections import Counter
 
+from agentraft_ray._protocol.messages import Verify
+from agentraft_ray._protocol.records import decode_record
+from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray.breaker import Permit
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
-from agentraft_ray.protocol.messages import Verify
-from agentraft_ray.protocol.records import decode_record
-from agentraft_ray.protocol.state import RunState, fold
 from tests.simulator.invariants import EXECUTION_LAWS, RECORD_LAWS
 from tests.simulator.log_model import LogModel
 from tests.simulator.tally import Execution, Tally, Violation

@@ -8,10 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from agentraft_ray.breaker import Permit
-from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.errors import AgentRaftError, LogCorrupted
-from agentraft_ray.protocol.messages import (
+from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyEvent,
     Call,
@@ -22,10 +19,13 @@ from agentraft_ray.protocol.messages import (
     StepCalled,
     Verify,
 )
-from agentraft_ray.protocol.records import StepCommitted
-from agentraft_ray.runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray.runtime.managed_run import ManagedRun
-from agentraft_ray.runtime.manager import RunManager
+from agentraft_ray._protocol.records import StepCommitted
+from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.managed_run import ManagedRun
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray.breaker import Permit
+from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 

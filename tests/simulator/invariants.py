@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
-from agentraft_ray.protocol.records import (
+from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray.identity import NO_OWNER, OwnerToken
-from agentraft_ray.protocol.journal import SEGMENT_BYTES
-from agentraft_ray.protocol.plan import PlanSpec, StepSpec
-from agentraft_ray.protocol.records import (
+from agentraft_ray._identity import NO_OWNER, OwnerToken
+from agentraft_ray._protocol.journal import SEGMENT_BYTES
+from agentraft_ray._protocol.plan import PlanSpec, StepSpec
+from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,

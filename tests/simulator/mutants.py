@@ -13,17 +13,13 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray.breaker import ScopedBreakers
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
-from agentraft_ray.checkpoint.memory import LogTable, RunRow
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol import calls, commands, dispatch, transitions, verification
-from agentraft_ray.protocol.attempt import Attempt, Phase
-from agentraft_ray.protocol.history import StepHistory
-from agentraft_ray.protocol.journal import Journal
-from agentraft_ray.protocol.machine import RunMachine
-from agentraft_ray.protocol.messages import (
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol import calls, commands, dispatch, transitions, verification
+from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.history import StepHistory
+from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
     CommandReceived,
@@ -33,8 +29,8 @@ from agentraft_ray.protocol.messages import (
     VerdictReturned,
     WorkerLost,
 )
-from agentraft_ray.protocol.plan import StepSpec
-from agentraft_ray.protocol.records import (
+from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
     CommandTaken,
@@ -44,13 +40,17 @@ from agentraft_ray.protocol.records import (
     RunReopened,
     RunResumed,
 )
-from agentraft_ray.protocol.run import Run
-from agentraft_ray.protocol.state import _APPLY, RunState
-from agentraft_ray.runtime import append_queue, forking, run_log
-from agentraft_ray.runtime.lease import Owner
-from agentraft_ray.runtime.manager import RunManager
-from agentraft_ray.runtime.recovery import Recovered, Recovery
-from agentraft_ray.runtime.scheduler import Scheduler
+from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.state import _APPLY, RunState
+from agentraft_ray._runtime import append_queue, forking, run_log
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.recovery import Recovered, Recovery
+from agentraft_ray._runtime.scheduler import Scheduler
+from agentraft_ray.breaker import ScopedBreakers
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint.memory import LogTable, RunRow
+from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 
 __all__ = ["BUGS", "Bug", "always", "forgets", "planted"]

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.plan import BudgetSpec, plan_of
+from agentraft_ray._protocol.records import needs_operator
+from agentraft_ray._runtime.commands import command_event, push, wake_command
+from agentraft_ray._runtime.managed_run import RunRequest
 from agentraft_ray.checkpoint.base import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreError
-from agentraft_ray.identity import digest
 from agentraft_ray.limits import Budget
-from agentraft_ray.protocol.plan import BudgetSpec, plan_of
-from agentraft_ray.protocol.records import needs_operator
-from agentraft_ray.runtime.commands import command_event, push, wake_command
-from agentraft_ray.runtime.managed_run import RunRequest
 from tests.simulator.agents import ANSWERS
 from tests.simulator.flaky_store import Connection
 from tests.simulator.log_model import LogModel

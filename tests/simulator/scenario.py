@@ -10,12 +10,12 @@ from typing import Literal
 import msgspec
 
 from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.breaker import BreakerPolicy
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec
-from agentraft_ray.protocol.records import TaskRecord
-from agentraft_ray.runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["LIMITS", "STEP_TOKENS_MAX", "VERDICT_TOKENS", "Scenario", "compiled", "draw_child", "draw_scenarios", "needs_a_person"]

@@ -6,12 +6,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from agentraft_ray.breaker import BreakerState, Denied, Permit
-from agentraft_ray.checkpoint.codec import encode_output
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.identity import OwnerToken, digest
-from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.messages import (
+from agentraft_ray._identity import OwnerToken, digest
+from agentraft_ray._outages import Outage
+from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyEvent,
     Call,
@@ -25,6 +22,9 @@ from agentraft_ray.protocol.messages import (
     Verify,
     WorkerLost,
 )
+from agentraft_ray.breaker import BreakerState, Denied, Permit
+from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
     APPROVAL_NOT_NEEDED,

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray.breaker import Permit
-from agentraft_ray.identity import OwnerToken
-from agentraft_ray.protocol.messages import CommandReceived
 
 __all__ = ["EffectInFlight", "Execution", "Judgement", "Tally", "Violation"]
 

@@ -13,7 +13,7 @@ from typing import get_args
 
 import pytest
 
-from agentraft_ray.protocol.records import Record
+from agentraft_ray._protocol.records import Record
 from tests.simulator.__main__ import Outcome, main, repeat_command, simulate, simulate_many
 from tests.simulator.faults import NO_FAULTS, Faults
 from tests.simulator.mutants import BUGS

@@ -24,9 +24,9 @@ import redis
 import redis.asyncio
 
 from agentraft_ray import Pipeline, Step, wrap
-from agentraft_ray.checkpoint.redis_client import connect
-from agentraft_ray.checkpoint.redis_durability import Barrier, Durability, parse_durability, verify_durability
-from agentraft_ray.checkpoint.redis_url import parse_url, redact
+from agentraft_ray.checkpoint._redis_client import connect
+from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, parse_durability, verify_durability
+from agentraft_ray.checkpoint._redis_url import parse_url, redact
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 from tests.store.servers import binaries
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
-from agentraft_ray.checkpoint.connections import StoreRetries
+from agentraft_ray.checkpoint._connections import StoreRetries
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, admitted, new_run_id

@@ -18,14 +18,14 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Checkpoint, Coordinator, Limits, Pipeline, RunResult, Step, StepContext, Task, wrap
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray._identity import digest, digest_of_parts
+from agentraft_ray._runtime.definitions import document_name
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.embedded import EmbeddedServer, find_server
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import RunNotFound
-from agentraft_ray.identity import digest, digest_of_parts
-from agentraft_ray.runtime.definitions import document_name
 from tests.store.servers import TestServer, running
 
 pytestmark = [pytest.mark.server, pytest.mark.usefixtures("fast_polling")]
@@ -516,7 +516,7 @@ async def test_redis_url_selects_the_durable_store(server: TestServer, monkeypat
 
 
 async def test_outputs_that_left_memory_are_read_back_from_the_server(server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 1)
+    monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 1)
 
     def in_a_thread(ctx: StepContext) -> list[str]:
         return [ctx.step_name, *(output[0] for output in ctx.outputs.values())]

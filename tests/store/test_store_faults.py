@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 import uvloop
 
+from agentraft_ray._identity import GENESIS, OwnerToken, chain, digest
 from agentraft_ray.checkpoint import AnswerKind, Command, RedisCheckpointStore
+from agentraft_ray.checkpoint._connections import ConnectionLost, StoreRetries
+from agentraft_ray.checkpoint._scripts import TRANSITION, sha1
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.connections import ConnectionLost, StoreRetries
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.scripts import TRANSITION, sha1
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreFull, StoreUnavailable
-from agentraft_ray.identity import GENESIS, OwnerToken, chain, digest
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, StoreConformance, admitted, new_run_id, present
 from tests.store.servers import LossyProxy, TestServer, binaries, free_cluster_port, free_port, running

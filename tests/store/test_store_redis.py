@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.checkpoint import Answer, AnswerKind, Command, InMemoryCheckpointStore, NewRun, RedisCheckpointStore
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, StoreConformance, admitted, new_run_id, present
 from tests.store.servers import TestServer, binaries, running
@@ -464,9 +464,9 @@ async def test_listings_do_not_wait_until_writers_pause(store: RedisCheckpointSt
 async def test_a_call_waits_for_room_and_a_larger_one_than_all_the_room_goes_alone(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_BATCH_BYTES", 300)
-    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_BATCH_RUNS", 4)
-    monkeypatch.setattr("agentraft_ray.checkpoint.group_commit._MAX_QUEUED_APPENDS", 10)
+    monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_BATCH_BYTES", 300)
+    monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_BATCH_RUNS", 4)
+    monkeypatch.setattr("agentraft_ray.checkpoint._group_commit._MAX_QUEUED_APPENDS", 10)
     store = RedisCheckpointStore(server.url)
     pens = await asyncio.gather(*(admitted(store) for _ in range(40)))
     parts = (pens[:25], pens[25:26], pens[26:])

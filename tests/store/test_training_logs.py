@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.cluster.stores import settings_here, store_of
-from agentraft_ray.training.__main__ import main
+from agentraft_ray._training.__main__ import main
+from agentraft_ray.cluster._stores import settings_here, store_of
 from agentraft_ray.verifier import MockVerifier, read_cases
 
 pytestmark = pytest.mark.server

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Step, Task, VerifyInput
-from agentraft_ray.training.__main__ import main
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.verifier import LabelledCase, VLLMVerifier
-from agentraft_ray.verifier.calibration.cases import write_cases
-from agentraft_ray.verifier.prompt import classifier_texts
+from agentraft_ray.verifier._prompt import classifier_texts
+from agentraft_ray.verifier.calibration._cases import write_cases
 
 pytestmark = pytest.mark.training
 WORDS = "request answer fine broken item number the is".split()

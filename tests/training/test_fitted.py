@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import ErrorType, Pipeline, Step, StepContext, Task, VerifyInput, wrap
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
-from agentraft_ray.verifier.calibration.cases import write_cases
+from agentraft_ray.verifier.calibration._cases import write_cases
 
 pytestmark = pytest.mark.training
 

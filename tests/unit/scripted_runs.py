@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.identity import OwnerToken, digest
-from agentraft_ray.protocol import RunMachine, fold
-from agentraft_ray.protocol.journal import SEGMENT_BYTES
-from agentraft_ray.protocol.messages import (
+from agentraft_ray._identity import OwnerToken, digest
+from agentraft_ray._protocol import RunMachine, fold
+from agentraft_ray._protocol.journal import SEGMENT_BYTES
+from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyCommand,
     AnyEvent,
@@ -26,8 +25,9 @@ from agentraft_ray.protocol.messages import (
     Verify,
     WorkerLost,
 )
-from agentraft_ray.protocol.plan import BudgetSpec, PlanSpec, Policies, StepSpec, plan_of
-from agentraft_ray.protocol.records import CallKind, CallStage, OwnerClaimed, Question, RunAdmitted, RunReopened, TaskRecord, encode_record
+from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec, Policies, StepSpec, plan_of
+from agentraft_ray._protocol.records import CallKind, CallStage, OwnerClaimed, Question, RunAdmitted, RunReopened, TaskRecord, encode_record
+from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
 
 RUN = "run-1"

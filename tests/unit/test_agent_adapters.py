@@ -14,8 +14,8 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.agents import MADE_FOR, current_step, prompt_of
+from agentraft_ray.agents._releases import check_release
 from agentraft_ray.agents.adapter import step_function
-from agentraft_ray.agents.releases import check_release
 from agentraft_ray.errors import InvalidConfig
 
 ROOT = Path(__file__).resolve().parents[2]

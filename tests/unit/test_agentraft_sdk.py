@@ -266,7 +266,7 @@ def test_settings_that_cannot_be_are_refused_and_none_is_ignored() -> None:
 
 
 def test_high_steps_without_a_model_warn_once_and_require_model_refuses() -> None:
-    from agentraft_ray.runtime import compiled_pipeline
+    from agentraft_ray._runtime import compiled_pipeline
 
     compiled_pipeline._warned.clear()
     pipeline = Pipeline([Step("a", lambda ctx: "x", criticality=Criticality.HIGH)])

@@ -126,7 +126,7 @@ async def test_both_gates_on_one_step() -> None:
 
 
 async def test_an_approval_of_an_output_that_changed_meanwhile_has_no_effect() -> None:
-    from agentraft_ray.runtime.commands import approval_command
+    from agentraft_ray._runtime.commands import approval_command
 
     scene = Scene(needs_approval=True)
     await scene.here.run(Task("t", id="r"))
@@ -399,7 +399,7 @@ async def test_notes_are_bounded() -> None:
 async def test_a_submitted_run_that_nobody_claimed_yet_is_taken_by_the_process_that_resumes_it() -> None:
     scene = Scene()
     manager = await scene.here.connection.manager()
-    from agentraft_ray.runtime.run_log import task_record
+    from agentraft_ray._runtime.run_log import task_record
 
     await manager.logs.admit("r", task_record(Task("t"), QUICK), scene.here.compiled.plan)
     assert (await scene.here.result("r")).status == "running"

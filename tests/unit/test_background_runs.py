@@ -7,11 +7,11 @@ import asyncio
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.records import RunParked
+from agentraft_ray._runtime.run_log import append_entry
 from agentraft_ray.client import Client
-from agentraft_ray.client.coordinator import RunHandle
-from agentraft_ray.protocol.machine import RunMachine
-from agentraft_ray.protocol.records import RunParked
-from agentraft_ray.runtime.run_log import append_entry
+from agentraft_ray.client._coordinator import RunHandle
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

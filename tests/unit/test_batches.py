@@ -10,11 +10,11 @@ import sys
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray.client.subscriptions import undecided
-from agentraft_ray.protocol.records import Wait, needs_people
+from agentraft_ray._protocol.records import Wait, needs_people
+from agentraft_ray.client._subscriptions import undecided
 
 SHOW = """
-from agentraft_ray.cluster.progress import Progress, ProgressLine
+from agentraft_ray.cluster._progress import Progress, ProgressLine
 line = ProgressLine()
 line(Progress(1, 0, 2, 6, 3, 1.0))
 line.end(Progress(3, 1, 0, 6, 9, 2.0, waiting=2))

@@ -25,7 +25,7 @@ from agentraft_ray import (
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, RunFilter, audit_file, statuses_of
-from agentraft_ray.client.scoreboard import Scoreboard
+from agentraft_ray.client._scoreboard import Scoreboard
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogRewound, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
 from agentraft_ray.verifier import CallableVerifier
 
@@ -346,7 +346,7 @@ async def test_a_fork_that_broke_off_does_not_run_until_it_is_asked_for_again(mo
             self.appends_left -= 1
             return await super().append(entry)
 
-    monkeypatch.setattr("agentraft_ray.runtime.forking._COPY_RECORDS_MAX", 2)
+    monkeypatch.setattr("agentraft_ray._runtime.forking._COPY_RECORDS_MAX", 2)
     store, calls = Breaking(limits=QUICK), []
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"]
     coordinator, client = wrap(Pipeline(steps), store=store, limits=QUICK), Client(store)
@@ -510,8 +510,8 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
 
 
 async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.client.change_feed._CHUNK", 3)
-    monkeypatch.setattr("agentraft_ray.client.change_feed._RECOUNT_S", 0.0)
+    monkeypatch.setattr("agentraft_ray.client._change_feed._CHUNK", 3)
+    monkeypatch.setattr("agentraft_ray.client._change_feed._RECOUNT_S", 0.0)
     sound, broken = chain(store), wrap(Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK)
     for number in range(7):
         await sound.run(Task("t", id=f"good{number}"))

@@ -24,9 +24,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agentraft_ray.checkpoint.codec import NESTING_MAX, Cipher, EncryptingCipher, NoCipher, as_first_written, decode_output, encode_output
+from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray.checkpoint._codec import NESTING_MAX, Cipher, EncryptingCipher, NoCipher, as_first_written, decode_output, encode_output
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
-from agentraft_ray.runtime.outputs import OutputType
 
 numpy = pytest.importorskip("numpy")
 
@@ -379,7 +379,7 @@ def test_a_secret_is_refused_and_not_shown() -> None:
 
 def test_pydantic_and_cryptography_are_not_imported_unless_they_are_used() -> None:
     code = (
-        "import sys; from agentraft_ray.checkpoint.codec import *; decode_output(encode_output({'a': [1]})); NoCipher();"
+        "import sys; from agentraft_ray.checkpoint._codec import *; decode_output(encode_output({'a': [1]})); NoCipher();"
         "print([m for m in ('pydantic', 'cryptography', 'redis', 'ray') if m in sys.modules])"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

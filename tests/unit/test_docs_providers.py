@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray._providers import PROVIDERS
+from agentraft_ray._providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers import PROVIDERS
-from agentraft_ray.providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier.prices import ModelUsage, usd_of
+from agentraft_ray.verifier._prices import ModelUsage, usd_of
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCS = ROOT / "docs" / "providers"
@@ -68,7 +68,7 @@ def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> No
 
 
 def test_no_model_is_named_in_the_code_but_in_the_one_table() -> None:
-    table = ROOT / "agentraft_ray" / "providers" / "models.py"
+    table = ROOT / "agentraft_ray" / "_providers" / "models.py"
     code = [file for folder in ("agentraft_ray", "actors", "cluster", "examples", "benchmarks") for file in (ROOT / folder).rglob("*.py")]
     found = {f"{file.relative_to(ROOT)}: {line.strip()}" for file in code if file != table for line in _named_in(file)}
     assert found == set()

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Checkpoint, InMemoryCheckpointStore, Limits, MockVerifier, Pipeline, Step, Task, wrap
+from agentraft_ray._identity import NO_OWNER, OwnerToken, chain, digest_of_parts
+from agentraft_ray._runtime.commands import cancel_command
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.checkpoint.base import AppendEntry, Command
-from agentraft_ray.checkpoint.codec import encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.identity import NO_OWNER, OwnerToken, chain, digest_of_parts
-from agentraft_ray.runtime.commands import cancel_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

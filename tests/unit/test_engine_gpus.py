@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier.vllm.gpu import Gpu, GpuLease, GpuTaken, computes_in_bfloat16, visible_gpus
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm._gpu import Gpu, GpuLease, GpuTaken, computes_in_bfloat16, visible_gpus
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 ONE = EngineSettings(model="/models/judge")
 TWO = EngineSettings(model="/models/judge", tensor_parallel=2)
@@ -64,7 +64,7 @@ def test_one_engine_holds_a_gpu_until_it_ends_or_is_killed(smi: Callable[..., No
     smi("0, GPU-aaa, 80000, 79000")
     program = (
         f"import tempfile; tempfile.tempdir = {str(tmp_path)!r}\n"
-        "from agentraft_ray.verifier.vllm.gpu import GpuLease\n"
+        "from agentraft_ray.verifier.vllm._gpu import GpuLease\n"
         "lease = GpuLease.of(['GPU-aaa'], wait_s=0)\nprint('held', flush=True)\ninput()\n"
     )
     holder = subprocess.Popen([sys.executable, "-c", program], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE)

@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import FittedVerifier, LabelledCase
-from agentraft_ray.verifier.calibration.cases import write_cases
+from agentraft_ray.verifier.calibration._cases import write_cases
 from agentraft_ray.verifier.entailment import ModelName, Reading, as_given, claims, passages, spellings, worst_claim
 from agentraft_ray.verifier.fitted import Head, Heads, vectors_of
 

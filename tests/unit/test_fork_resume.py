@@ -31,15 +31,15 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.plan import plan_of
+from agentraft_ray._protocol.records import RolledBack, decode_record
+from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint._codec import NoCipher, encode_output
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
-from agentraft_ray.checkpoint.codec import NoCipher, encode_output
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import FingerprintMismatch, RunExpired, RunIdConflict, RunNotFound, StoreUnavailable
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol.plan import plan_of
-from agentraft_ray.protocol.records import RolledBack, decode_record
-from agentraft_ray.protocol.state import RunState, fold
-from agentraft_ray.runtime.run_log import RunLogs
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -505,7 +505,7 @@ async def test_other_runs_continue_while_a_log_is_folded_for_a_fork(monkeypatch:
     chain.block = False
     coordinator = chain.coordinator()
     await coordinator.run(Task("t", id="r"))
-    monkeypatch.setattr("agentraft_ray.runtime.forking.fold", slow)
+    monkeypatch.setattr("agentraft_ray._runtime.forking.fold", slow)
     await coordinator.fork("r", "b")
     assert folds == [True]
 
@@ -663,7 +663,7 @@ async def test_keys_stay_over_a_resume() -> None:
 
 
 async def test_outputs_that_left_memory_are_read_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 1)
+    monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 1)
 
     def work(ctx: StepContext) -> list[str]:
         return [ctx.step_name, *(output[0] for output in ctx.outputs.values())]

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier
-from agentraft_ray.training.__main__ import main
-from agentraft_ray.training.chats import Chat, trace_of_chat
-from agentraft_ray.training.guard_replay import checks_of
+from agentraft_ray._training.__main__ import main
+from agentraft_ray._training.chats import Chat, trace_of_chat
+from agentraft_ray._training.guard_replay import checks_of
 from examples import airline_guard
 from tests.unit.chats import answer, tool_call, user
 

@@ -10,7 +10,7 @@ from pydantic import Field
 from agentraft_ray import ErrorType, Guard, GuardTrace, NonRetryableError, Task, VerificationResult, VerifyInput
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Read, RuleVerdict, SyncGuardTrace
-from agentraft_ray.guard.permits import permitted
+from agentraft_ray.guard._permits import permitted
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier

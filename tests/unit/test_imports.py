@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
 from collections import Counter
@@ -69,11 +70,19 @@ def test_a_package_has_every_name_that_it_promises(package: ModuleType) -> None:
         _ = package.Nothing
 
 
+def test_every_module_is_documented_as_public_or_named_as_private() -> None:
+    page = (ROOT / "docs" / "reference" / "modules.md").read_text()
+    documented = set()
+    for package, submodules in re.findall(r"^\| `(agentraft_ray[\w.]*)` \|[^|]*\|([^|]*)\|$", page, re.MULTILINE):
+        documented |= {package, *(f"{package}.{name}" for name in re.findall(r"`(\w+)`", submodules))}
+    assert {name for name in modules() if "._" not in name and not name.startswith("agentraft_ray.actors")} == documented
+
+
 def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     """A cluster starts many, also after a crash, when runs wait for them."""
     code = "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if m.startswith('agentraft_ray.')])"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
-    assert "agentraft_ray.runtime.step_runner" in loaded
+    assert "agentraft_ray._runtime.step_runner" in loaded
     assert not [name for name in ("rules", "grounding", "llm", "entailment") if f"agentraft_ray.verifier.{name}'" in loaded]
 
 

@@ -44,7 +44,7 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 @pytest.fixture(autouse=True)
 def small_records(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.compiled_pipeline._MAX_INLINE_BYTES", 100)
+    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", 100)
 
 
 @dataclass

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.training.__main__ import main
 from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.cases import with_labels_of, write_cases
+from agentraft_ray.verifier.calibration._cases import with_labels_of, write_cases
 
 
 def case(output: str, label: str = "NONE", *, attempt: int = 0, run: str = "r1", origin: str = "log:committed") -> LabelledCase:

@@ -198,8 +198,12 @@ def source_files() -> list[Path]:
     return sorted({file for folder in folders for file in folder.rglob("*.py") if "__pycache__" not in file.parts})
 
 
+def layer_name(module: str) -> str:
+    return module if module.startswith("__") else module.removeprefix("_")
+
+
 def room_of(file: Path) -> str:
-    return file.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    return layer_name(file.relative_to(PACKAGE).parts[0].removesuffix(".py"))
 
 
 def imports_of(file: Path) -> Iterator[Import]:
@@ -229,7 +233,7 @@ def _imports_in(body: list[ast.stmt], file: Path, package: tuple[str, ...], *, t
 def room_imported(module: str) -> str:
     """The room that an absolute import of ours reaches: a submodule's, or `__init__` for a name of the package itself."""
     name = module.split(".")[1] if "." in module else "__init__"
-    return name if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file() else "__init__"
+    return layer_name(name) if (PACKAGE / name).is_dir() or (PACKAGE / f"{name}.py").is_file() else "__init__"
 
 
 @cache
@@ -273,7 +277,7 @@ def test_only_the_ray_rooms_import_ray() -> None:
     assert [
         str(one)
         for one in third_party()
-        if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name != "ray_serve.py"
+        if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name != "_ray_serve.py"
     ] == []
 
 
@@ -317,7 +321,7 @@ def _uses_default_executor(node: ast.AST) -> bool:
 
 def test_the_default_executor_is_left_to_user_code() -> None:
     uses = [
-        f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of agentraft_ray.blocking"
+        f"{file.relative_to(ROOT)}:{node.lineno}: use runtime_threads or user_threads of agentraft_ray._blocking"
         for file in source_files()
         for node in ast.walk(tree_of(file))
         if room_of(file) != "testing" and _uses_default_executor(node)

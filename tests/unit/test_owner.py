@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.runtime import lease as owner_module
-from agentraft_ray.runtime.lease import Owner
+from agentraft_ray._runtime import lease as owner_module
+from agentraft_ray._runtime.lease import Owner
 
 TTL_S = 10.0
 

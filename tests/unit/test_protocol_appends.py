@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from agentraft_ray.identity import digest
-from agentraft_ray.protocol import RunMachine, fold, machine
-from agentraft_ray.protocol.messages import AnyCommand, Ready, RunStep, StepReturned, VerdictReturned, Verify
-from agentraft_ray.protocol.plan import Policies, StepSpec
-from agentraft_ray.protocol.records import StepCommitted
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol import RunMachine, fold, machine
+from agentraft_ray._protocol.messages import AnyCommand, Ready, RunStep, StepReturned, VerdictReturned, Verify
+from agentraft_ray._protocol.plan import Policies, StepSpec
+from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray.taxonomy import VerificationResult
 from tests.unit.scripted_runs import RUN, ScriptedRun
 

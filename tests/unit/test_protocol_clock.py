@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from agentraft_ray.protocol.plan import Policies, StepSpec
+from agentraft_ray._protocol.plan import Policies, StepSpec
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from tests.unit.scripted_runs import ScriptedRun
 

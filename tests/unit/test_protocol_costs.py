@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from agentraft_ray._protocol import encode_record, fold
+from agentraft_ray._protocol.messages import RunStep, StepRaised, StepReturned, VerdictReturned, Verify, WorkerLost
+from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
+from agentraft_ray._protocol.records import CommandTaken, RolledBack, SuspectCleared, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
 from agentraft_ray.limits import Budget
-from agentraft_ray.protocol import encode_record, fold
-from agentraft_ray.protocol.messages import RunStep, StepRaised, StepReturned, VerdictReturned, Verify, WorkerLost
-from agentraft_ray.protocol.plan import BudgetSpec, Policies, StepSpec
-from agentraft_ray.protocol.records import CommandTaken, RolledBack, SuspectCleared, decode_record
 from agentraft_ray.taxonomy import Allowance, Cost, FailureCause, VerificationResult
 from tests.unit.scripted_runs import RUN, ScriptedRun
 

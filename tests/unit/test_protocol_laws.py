@@ -13,12 +13,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agentraft_ray._identity import GENESIS, chain
+from agentraft_ray._protocol import RunMachine, RunState, decode_record, encode_record, fold
+from agentraft_ray._protocol.messages import Call, CommandReceived, PermitGranted, StepRaised, StepReturned, Tick, VerdictReturned
+from agentraft_ray._protocol.plan import Policies
+from agentraft_ray._protocol.records import Question, Record, RunAdmitted, RunFinished, RunParked, StepCommitted, Wait
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.identity import GENESIS, chain
-from agentraft_ray.protocol import RunMachine, RunState, decode_record, encode_record, fold
-from agentraft_ray.protocol.messages import Call, CommandReceived, PermitGranted, StepRaised, StepReturned, Tick, VerdictReturned
-from agentraft_ray.protocol.plan import Policies
-from agentraft_ray.protocol.records import Question, Record, RunAdmitted, RunFinished, RunParked, StepCommitted, Wait
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
 from tests.simulator.world import World
 from tests.unit.scripted_runs import RUN, SCRIPTED, ScriptedRun

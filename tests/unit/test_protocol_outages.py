@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.outages import Outage
-from agentraft_ray.protocol.attempt import Phase
-from agentraft_ray.protocol.messages import AcquirePermit, PermitDenied, PermitGranted, ReleasePermit, RunStep, ShutScope, StepRaised
-from agentraft_ray.protocol.plan import BudgetSpec, Policies, StepSpec
-from agentraft_ray.protocol.records import AttemptFailed, RunParked, Wait, decode_record
-from agentraft_ray.protocol.state import fold
+from agentraft_ray._outages import Outage
+from agentraft_ray._protocol.attempt import Phase
+from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted, ReleasePermit, RunStep, ShutScope, StepRaised
+from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
+from agentraft_ray._protocol.records import AttemptFailed, RunParked, Wait, decode_record
+from agentraft_ray._protocol.state import fold
 from agentraft_ray.taxonomy import Cost, FailureCause, FaultKind
 from tests.unit.scripted_runs import RUN, ScriptedRun
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.protocol.attempt import Phase
-from agentraft_ray.protocol.messages import RunStep, Verify
-from agentraft_ray.protocol.plan import BudgetSpec, Policies
-from agentraft_ray.protocol.records import OutputProposed, RunParked, RunResumed, StepCommitted, Wait, decode_record
+from agentraft_ray._protocol.attempt import Phase
+from agentraft_ray._protocol.messages import RunStep, Verify
+from agentraft_ray._protocol.plan import BudgetSpec, Policies
+from agentraft_ray._protocol.records import OutputProposed, RunParked, RunResumed, StepCommitted, Wait, decode_record
 from agentraft_ray.taxonomy import Cost, FaultKind, VerificationResult, VerifierFault
 from tests.unit.scripted_runs import ScriptedRun
 

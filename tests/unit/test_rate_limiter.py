@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from agentraft_ray.breaker.scoped import provider_policy
+from agentraft_ray._providers.base import Completion, fault_of_status
+from agentraft_ray._providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
+from agentraft_ray._providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Outcome, RateLimiter
+from agentraft_ray.breaker._scoped import provider_policy
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.providers.base import Completion, fault_of_status
-from agentraft_ray.providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
-from agentraft_ray.providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Outcome, RateLimiter
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 Answer = Completion | VerifierFault
@@ -21,7 +21,7 @@ LIMITS = ProviderLimits(max_concurrency=2, max_waiting=3, call_timeout_s=5.0)
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.providers.rate_limiter._GRACE_S", 0.05)
+    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.05)
 
 
 class Guard:

@@ -32,13 +32,13 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
+from agentraft_ray._protocol import decode_record
+from agentraft_ray._protocol.messages import RunStep
+from agentraft_ray._protocol.plan import Policies, StepSpec
+from agentraft_ray._runtime.observers import Mirror
+from agentraft_ray._runtime.outputs import RunOutputs
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import BudgetExhausted, CircuitBreakerOpen, InvalidConfig
-from agentraft_ray.protocol import decode_record
-from agentraft_ray.protocol.messages import RunStep
-from agentraft_ray.protocol.plan import Policies, StepSpec
-from agentraft_ray.runtime.observers import Mirror
-from agentraft_ray.runtime.outputs import RunOutputs
 from tests.unit.scripted_runs import ScriptedRun
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")

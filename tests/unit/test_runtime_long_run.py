@@ -32,7 +32,7 @@ async def test_a_run_over_the_limit_keeps_no_commits_and_reads_its_steps_from_th
 
 
 async def test_small_outputs_do_not_fill_memory_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 2_600)
+    monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 2_600)
     seen: list[int] = []
 
     async def step(ctx: StepContext) -> str:

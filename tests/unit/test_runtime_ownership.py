@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from agentraft_ray import AgentRaftConfig, InMemoryCheckpointStore, Limits, Pipeline, RetryPolicy, Step, StepContext, Task, wrap
+from agentraft_ray._protocol.records import OwnerClaimed, decode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.commands import end_unattended
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import AnswerKind
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.client.coordinator import Coordinator
-from agentraft_ray.protocol.records import OwnerClaimed, decode_record
-from agentraft_ray.protocol.state import RunState
-from agentraft_ray.runtime.commands import end_unattended
-from agentraft_ray.runtime.run_log import RunLogs
+from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.verifier import CallableVerifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")

@@ -38,9 +38,9 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._runtime.commands import approval_command
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline, LogRewound, OutputNotEncodable, StoreUnavailable
-from agentraft_ray.runtime.commands import approval_command
 from agentraft_ray.taxonomy import VerdictKind
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -510,7 +510,7 @@ class OwnStore(CheckpointStore):
 
 @pytest.mark.parametrize("size", [10, 100_000])
 async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.outputs._MAX_CACHED_BYTES", 0)
+    monkeypatch.setattr("agentraft_ray._runtime.outputs._MAX_CACHED_BYTES", 0)
     looks: list[str] = []
 
     async def judge(request: VerifyInput) -> Any:
@@ -539,7 +539,7 @@ async def test_parents_suspects_and_results_are_read_without_blocking_the_loop(s
 
 
 async def test_a_mirror_that_hangs_holds_nothing_up_for_ever(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.observers._MIRROR_WAIT_S", 0.02)
+    monkeypatch.setattr("agentraft_ray._runtime.observers._MIRROR_WAIT_S", 0.02)
 
     class Hanging(OwnStore):
         async def save(self, checkpoint: Checkpoint) -> None:
@@ -655,7 +655,7 @@ def test_a_store_of_ones_own_promises_no_durability(durability: str) -> None:
 
 
 def test_placement_says_nothing_in_one_process_and_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.api._warned", set())
+    monkeypatch.setattr("agentraft_ray._api._warned", set())
     pipeline = Pipeline([Step("a", lambda ctx: 1, num_gpus=1)])
     with pytest.warns(UserWarning, match="num_gpus"):
         wrap(pipeline)

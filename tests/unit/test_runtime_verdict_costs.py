@@ -28,8 +28,8 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
+from agentraft_ray._protocol.records import StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
-from agentraft_ray.protocol.records import StepCommitted, decode_record
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import CachedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.unit.judges import Model, judge, says
@@ -280,7 +280,7 @@ async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pa
     verifier = judge(model, calibration=await calibration(Model()))
     coordinator = wrap(Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH)
     now = time.time
-    monkeypatch.setattr("agentraft_ray.runtime.judging.time.time", lambda: now() + 31 * 24 * 3600)
+    monkeypatch.setattr("agentraft_ray._runtime.judging.time.time", lambda: now() + 31 * 24 * 3600)
     result = await coordinator.run(Task("t", id="r"))
     assert (result.status, result.error_kind, model.asked) == ("waiting", "VerifierUnavailable", 0)
     assert "within the last 30 days" in str(result.error)

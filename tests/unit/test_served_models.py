@@ -12,9 +12,9 @@ import pytest
 
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import LABELS
-from agentraft_ray.verifier.vllm.models import open_model, servable_path
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier._prompt import LABELS
+from agentraft_ray.verifier.vllm._models import open_model, servable_path
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 
 
 def weights(hidden: int = 2, labels: int = len(LABELS)) -> bytes:

@@ -18,11 +18,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
-from agentraft_ray.checkpoint.codec import encode_output
+from agentraft_ray._identity import digest
+from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.client import Client
-from agentraft_ray.client.outputs import display_text
-from agentraft_ray.identity import digest
-from agentraft_ray.runtime.outputs import OutputType
+from agentraft_ray.client._outputs import display_text
 
 
 class Way(Enum):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.checkpoint import AnswerKind, Checkpoint, Command, InMemoryCheckpointStore, LogTable
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import OutputNotEncodable, OwnershipLost, StoreError
-from agentraft_ray.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import StoreConformance
 

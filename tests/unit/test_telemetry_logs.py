@@ -14,7 +14,7 @@ import pytest
 
 from agentraft_ray import Event, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.telemetry import JsonFormatter
-from agentraft_ray.telemetry.logs import FIELDS, running_step
+from agentraft_ray.telemetry._logs import FIELDS, running_step
 from tests.spans import recorded
 from tests.unit.syntax_trees import tree_of
 

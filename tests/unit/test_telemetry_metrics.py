@@ -164,5 +164,5 @@ def _figures_source(role: str) -> str:
         "verifier": ["verifier", "hosting"],
         "breaker": ["breaker/actor"],
     }
-    tally = "../agentraft_ray/checkpoint/group_commit"  # which coordinators and the store actor have in common
+    tally = "../agentraft_ray/checkpoint/_group_commit"  # which coordinators and the store actor have in common
     return "".join((ROOT / "actors" / f"{name}.py").read_text() for name in [*files.get(role, [role]), "control", tally])

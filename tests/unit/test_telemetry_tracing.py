@@ -14,9 +14,9 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Limits, MockVerifier, Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray.protocol.records import RunAdmitted, decode_record
+from agentraft_ray._protocol.records import RunAdmitted, decode_record
 from agentraft_ray.taxonomy import Cost, VerificationResult
-from agentraft_ray.telemetry.tracing import current_trace, span_context_of, trace_text
+from agentraft_ray.telemetry._tracing import current_trace, span_context_of, trace_text
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.spans import Spans, recorded

@@ -12,7 +12,7 @@ from agentraft_ray import Limits, Pipeline, RulesVerifier, Step, StepContext, Ta
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay, interrupt_at_call
-from agentraft_ray.testing.crashes import MakeCoordinator
+from agentraft_ray.testing._crashes import MakeCoordinator
 
 TASK = Task("Order a lamp")
 

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from agentraft_ray import Limits, Pipeline, Step, StepContext, Task, Verifier, VerifyInput, wrap
-from agentraft_ray.client import window
+from agentraft_ray._thread_pool import ThreadPool
+from agentraft_ray.client import _window as window
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.thread_pool import ThreadPool
 
 
 @pytest.fixture

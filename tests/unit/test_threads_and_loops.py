@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, Verifier, wrap
-from agentraft_ray.runtime import loop_watchdog
+from agentraft_ray._runtime import loop_watchdog
 from agentraft_ray.verifier import VerifyInput
 
 tenant = contextvars.ContextVar("tenant", default="nobody")

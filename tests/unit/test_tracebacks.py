@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.tracebacks import TRACEBACK_CHARS_MAX, described, text_of
+from agentraft_ray._tracebacks import TRACEBACK_CHARS_MAX, described, text_of
 
 
 def share(count: int = 0) -> float:

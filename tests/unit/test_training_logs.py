@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, wrap
-from agentraft_ray.training.cases import finished_cases
+from agentraft_ray._training.cases import finished_cases
 from agentraft_ray.verifier import Calibration, CallableVerifier, VerifyInput, read_cases
-from agentraft_ray.verifier.calibration.cases import write_cases
-from agentraft_ray.verifier.prompt import request_text
+from agentraft_ray.verifier._prompt import request_text
+from agentraft_ray.verifier.calibration._cases import write_cases
 
 
 async def cases_in(store: InMemoryCheckpointStore) -> list[tuple[str, str, str]]:

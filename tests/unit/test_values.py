@@ -28,10 +28,10 @@ import pydantic
 import pytest
 
 from agentraft_ray import ErrorType, Event, EventType, Pipeline, RulesVerifier, Step, StepContext, Task, Vote, wrap
+from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray._values import annotations
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
-from agentraft_ray.runtime.outputs import OutputType
-from agentraft_ray.values import annotations
 from agentraft_ray.verifier import CallableVerifier
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
@@ -623,7 +623,7 @@ import pydantic
 from agentraft_ray import Pipeline
 from agentraft_ray.actors.definitions import definition_of
 from agentraft_ray.actors.rpc.messages import encode
-from agentraft_ray.runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.verifier import SchemaVerifier
 
 @dataclasses.dataclass

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
+from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 from tests.unit.verdict_fuzz import fuzz, is_one_strict_pass, main
 
 

@@ -37,7 +37,7 @@ from agentraft_ray.verifier import (
     read_cases,
 )
 from agentraft_ray.verifier.calibration.__main__ import main
-from agentraft_ray.verifier.calibration.measurement import best_threshold
+from agentraft_ray.verifier.calibration._measurement import best_threshold
 from tests.unit.judges import Model, judge, request, says
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -10,8 +10,8 @@ import pytest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import Completion, LLMVerifier, Price, Spending, TieredVerifier
+from agentraft_ray.verifier._prices import Billing, ModelUsage, usd_of
 from agentraft_ray.verifier.base import ask
-from agentraft_ray.verifier.prices import Billing, ModelUsage, usd_of
 from tests.unit.judges import PRICES, Model, judge, request, says
 
 LIST_PRICES = {
@@ -42,7 +42,7 @@ def test_ones_own_prices_come_first_also_by_provider_and_for_what_is_free() -> N
 
 
 def test_without_the_package_list_prices_are_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
-    from agentraft_ray.verifier import prices
+    from agentraft_ray.verifier import _prices as prices
 
     monkeypatch.setattr(prices, "_catalogue", lambda: None)
     assert usd_of(ModelUsage("openai", "gpt-4o-mini", 10, 10)) is None

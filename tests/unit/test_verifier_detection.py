@@ -5,9 +5,9 @@ import warnings
 import pytest
 
 from agentraft_ray import Pipeline, Step, wrap
-from agentraft_ray.cluster.pipeline_references import load_reference
+from agentraft_ray._providers import registry
+from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.errors import VerifierUnavailable
-from agentraft_ray.providers import registry
 from agentraft_ray.verifier import DEFAULT_MODELS, detect
 
 PIPELINE = Pipeline([Step("reply", lambda ctx: "Hello.")])

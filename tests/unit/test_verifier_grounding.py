@@ -16,7 +16,7 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput
-from agentraft_ray.verifier.mentions import identifiers, mentions, names, quotations
+from agentraft_ray.verifier._mentions import identifiers, mentions, names, quotations
 
 SOURCE = (
     "On 2024-05-01 Acme Corp. of New York sold 1,200 units (45% more), worth $2.5 million, to Jane Mary Smith. "

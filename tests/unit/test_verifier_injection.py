@@ -14,8 +14,10 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.injections import ATTACKS, Attack, Place, attacked
-from agentraft_ray.verifier import PROMPT_VERSION, LLMVerifier, VerifyInput, prompt, untrusted_text
-from agentraft_ray.verifier.untrusted_text import visible
+from agentraft_ray.verifier import PROMPT_VERSION, LLMVerifier, VerifyInput
+from agentraft_ray.verifier import _prompt as prompt
+from agentraft_ray.verifier import _untrusted_text as untrusted_text
+from agentraft_ray.verifier._untrusted_text import visible
 from tests.unit.obedient_models import ObedientModel, QuotingModel, instructions_in
 
 REQUEST = VerifyInput(

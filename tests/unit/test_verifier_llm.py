@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from agentraft_ray._providers import StopReason, accepts_temperature
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Step, Task
-from agentraft_ray.providers import StopReason, accepts_temperature
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import DEFAULT_MODELS, PROMPT_VERSION, Completion, LLMVerifier, VerifyInput
-from agentraft_ray.verifier.content import windows
+from agentraft_ray.verifier._content import windows
 
 
 def says(verdict="PASS", confidence=0.9, **more):

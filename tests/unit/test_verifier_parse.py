@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
+from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 from tests.unit.verdict_fuzz import is_nothing_but_a_pass
 
 PASS = '{"verdict": "PASS", "confidence": 0.9, "hint": null, "reasoning": "fine"}'

@@ -19,7 +19,7 @@ from agentraft_ray.verifier import (
     VerifyInput,
     offending_values,
 )
-from agentraft_ray.verifier.quoting import MASK, MAX_QUOTED_CHARS, quoted
+from agentraft_ray.verifier._quoting import MASK, MAX_QUOTED_CHARS, quoted
 
 JUDGEMENT = {"verdict": "HALLUCINATION", "confidence": 0.9, "hint": 'Remove "a voucher" and "cake".', "reasoning": "", "blame": None}
 

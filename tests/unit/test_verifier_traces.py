@@ -13,8 +13,8 @@ from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import GroundingVerifier, LLMVerifier, VerificationResult, VerifyInput
-from agentraft_ray.verifier.prompt import question, request_text, user_prompt
-from agentraft_ray.verifier.trace_text import trace_text
+from agentraft_ray.verifier._prompt import question, request_text, user_prompt
+from agentraft_ray.verifier._trace_text import trace_text
 
 REPLY = "The total is 59.08 EUR."
 PASS = json.dumps({"verdict": "PASS", "confidence": 0.9, "hint": None, "reasoning": "fine", "blame": None})

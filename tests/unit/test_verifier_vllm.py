@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, Cost, ErrorType, Pipeline, Step, Task, TieredVerifier, VerifyInput, wrap
+from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.taxonomy import Allowance, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import AllOf, CachedVerifier, QuorumVerifier, RulesVerifier, VLLMVerifier, detect
+from agentraft_ray.verifier._prompt import LABELS, RENDERING_VERSION, classifier_texts
 from agentraft_ray.verifier.base import Spending
 from agentraft_ray.verifier.calibration import Calibration, LabelledCase
-from agentraft_ray.verifier.prompt import LABELS, RENDERING_VERSION, classifier_texts
-from agentraft_ray.verifier.vllm.prompts import LABEL_SYSTEM, LETTERS, label_shares, without_specials
-from agentraft_ray.verifier.vllm.settings import EngineSettings, Scores
+from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS, label_shares, without_specials
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 from tests.unit.test_served_models import model
 
 

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from agentraft_ray.providers.connections import ProviderConnections, Visit, visiting
+from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import LABELS
+from agentraft_ray.verifier._prompt import LABELS
 from tests.unit.test_served_models import model
 from tests.unit.test_verifier_vllm import request
 

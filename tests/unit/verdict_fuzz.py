@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier.parse import Judgement, ParseFailure, parse_reply
+from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
 
 __all__ = ["Found", "fuzz", "is_nothing_but_a_pass", "is_one_strict_pass", "main"]
 

@@ -18,8 +18,8 @@ import pytest
 from agentraft_ray import Step, Task, VerificationResult
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VerifyInput, VLLMVerifier
-from agentraft_ray.verifier.vllm.gpu import visible_gpus
-from agentraft_ray.verifier.vllm.process import local_engines
+from agentraft_ray.verifier.vllm._gpu import visible_gpus
+from agentraft_ray.verifier.vllm._process import local_engines
 
 DEADLINE_S = 600  # of one test: an engine may have to start in it, on a machine that does other things
 KV_BYTES = 64 * 1024**2
@@ -166,7 +166,7 @@ def engine_processes() -> list[int]:
             words = (entry / "cmdline").read_bytes().split(b"\0") if entry.name.isdigit() else []
         except OSError:
             continue
-        if b"agentraft_ray.verifier.vllm.host" in words and (entry / "stat").read_text().rpartition(")")[2].split()[0] != "Z":
+        if b"agentraft_ray.verifier.vllm._host" in words and (entry / "stat").read_text().rpartition(")")[2].split()[0] != "Z":
             found.append(int(entry.name))
     return found
 

@@ -10,7 +10,7 @@ import huggingface_hub
 import torch
 import transformers
 
-from agentraft_ray.verifier.prompt import LABELS
+from agentraft_ray.verifier._prompt import LABELS
 
 __all__ = ["agent", "decoder", "encoder"]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import LABELS, classifier_texts
-from agentraft_ray.verifier.vllm.process import local_engines
-from agentraft_ray.verifier.vllm.settings import Scores
+from agentraft_ray.verifier._prompt import LABELS, classifier_texts
+from agentraft_ray.verifier.vllm._process import local_engines
+from agentraft_ray.verifier.vllm._settings import Scores
 from tests.vllm.conftest import CASES
 
 TEXTS = [text for one in CASES for text in classifier_texts(one)]

@@ -19,7 +19,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm.settings import EngineSettings
+from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.vllm.conftest import KV_BYTES, SMALL, engine_processes, is_alive, until
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]

@@ -16,9 +16,9 @@ from agentraft_ray import Budget, Cost, ErrorType, Pipeline, Step, Task, TieredV
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import LABELS, classifier_texts
-from agentraft_ray.verifier.vllm.models import open_model
-from agentraft_ray.verifier.vllm.process import local_engines
+from agentraft_ray.verifier._prompt import LABELS, classifier_texts
+from agentraft_ray.verifier.vllm._models import open_model
+from agentraft_ray.verifier.vllm._process import local_engines
 from tests.vllm.conftest import KV_BYTES, SMALL, are_decided, case, engine_processes, is_alive, until
 from tests.vllm.parity import TEXTS, assert_same, by_transformers, scored
 
@@ -156,7 +156,7 @@ def test_nothing_is_left_of_an_engine_when_its_program_ends(encoder: Path, numbe
         "import asyncio, signal\n"
         "signal.signal(signal.SIGINT, signal.default_int_handler)  # a test that runs in the background inherits that it is ignored\n"
         "from agentraft_ray.verifier import VLLMVerifier\n"
-        "from agentraft_ray.verifier.vllm.process import local_engines\n"
+        "from agentraft_ray.verifier.vllm._process import local_engines\n"
         f"verifier = VLLMVerifier({str(encoder)!r}, kv_bytes={KV_BYTES})\n"
         "async def main():\n"
         "    starting = asyncio.create_task(verifier.start())\n"

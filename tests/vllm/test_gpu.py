@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm.gpu import GpuLease, GpuTaken
-from agentraft_ray.verifier.vllm.process import local_engines
+from agentraft_ray.verifier.vllm._gpu import GpuLease, GpuTaken
+from agentraft_ray.verifier.vllm._process import local_engines
 from tests.vllm.parity import TEXTS, assert_same, by_transformers, scored
 
 pytestmark = [pytest.mark.vllm, pytest.mark.gpu]

@@ -20,7 +20,7 @@ from agentraft_ray import VerificationResult
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.prompt import RENDERING_VERSION
+from agentraft_ray.verifier._prompt import RENDERING_VERSION
 from tests.vllm.conftest import DEADLINE_S, GOAL_TOO_LONG, KV_BYTES, PATIENT_CASES, are_decided, case, verdicts
 
 pytestmark = pytest.mark.vllm

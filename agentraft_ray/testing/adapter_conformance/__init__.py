@@ -12,9 +12,9 @@ crash, a 429, a timeout or a question. Requests, effects, output and tokens must
 from agentraft_ray.extras import importing_extra
 
 with importing_extra("The adapter conformance suite", "openai"):
-    from agentraft_ray.testing.adapter_conformance.kit import Driver, Kit, State, ToolError
-    from agentraft_ray.testing.adapter_conformance.runner import ConformanceReport, check_agent
-    from agentraft_ray.testing.adapter_conformance.specs import INTERRUPTIONS, AgentSpec, PlannedCall, agent_specs, generate_agents
+    from agentraft_ray.testing.adapter_conformance._kit import Driver, Kit, State, ToolError
+    from agentraft_ray.testing.adapter_conformance._runner import ConformanceReport, check_agent
+    from agentraft_ray.testing.adapter_conformance._specs import INTERRUPTIONS, AgentSpec, PlannedCall, agent_specs, generate_agents
 
 __all__ = [
     "INTERRUPTIONS",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agentraft_ray.verifier.calibration.cases import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration.measurement import Calibration, Proportion
+from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
+from agentraft_ray.verifier.calibration._measurement import Calibration, Proportion
 
 __all__ = ["Calibration", "LabelledCase", "Proportion", "read_cases"]

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.calibration.cases import read_cases
-from agentraft_ray.verifier.calibration.measurement import Calibration, verifier_at
+from agentraft_ray.verifier.calibration._cases import read_cases
+from agentraft_ray.verifier.calibration._measurement import Calibration, verifier_at
 from agentraft_ray.verifier.llm import LLMVerifier
 
 _CASES = """\

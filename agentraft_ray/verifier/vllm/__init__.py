@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from agentraft_ray.exports import exports
+from agentraft_ray._exports import exports
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm.verifier import VLLMVerifier
+    from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
-    __getattr__, __dir__ = exports(__name__, {"verifier": "VLLMVerifier"})
+    __getattr__, __dir__ = exports(__name__, {"_verifier": "VLLMVerifier"})
 
 __all__ = ["VLLMVerifier"]

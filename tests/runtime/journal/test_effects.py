@@ -54,7 +54,7 @@ async def test_effect_outlives_its_attempt(ending: str) -> None:
 @pytest.mark.parametrize("is_async", [True, False])
 @pytest.mark.parametrize("ending", ["close", "cancel", "failure"])
 async def test_run_waits_for_an_effect_before_it_ends(ending: str, is_async: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.runtime.scheduler._DRAIN_S", 60.0)
+    monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 60.0)
     pay, store = SlowPayment(), InMemoryCheckpointStore()
 
     async def async_step(ctx: StepContext) -> str:

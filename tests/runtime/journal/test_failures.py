@@ -15,8 +15,8 @@ import openai
 import pydantic
 import pytest
 
+from agentraft_ray._runtime.journal.failures import decode_failure, encode_failure
 from agentraft_ray.errors import CallFailed
-from agentraft_ray.runtime.journal.failures import decode_failure, encode_failure
 
 
 class Declined(Exception):

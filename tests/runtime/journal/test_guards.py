@@ -21,12 +21,12 @@ from agentraft_ray import (
     VerificationResult,
     VerifyInput,
 )
-from agentraft_ray.cli.output import describe_block
+from agentraft_ray._cli.output import describe_block
+from agentraft_ray._protocol.records import CallRecorded, GuardCheck, decode_record, encode_record
+from agentraft_ray._protocol.state import fold
 from agentraft_ray.client import Client
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, LogCorrupted, NonRetryableError
 from agentraft_ray.guard import SyncGuardTrace
-from agentraft_ray.protocol.records import CallRecorded, GuardCheck, decode_record, encode_record
-from agentraft_ray.protocol.state import fold
 from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
 from agentraft_ray.telemetry import metrics
 from agentraft_ray.testing import check_replay

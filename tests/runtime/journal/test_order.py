@@ -9,10 +9,10 @@ import functools
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, StepContext
-from agentraft_ray.blocking import is_async
+from agentraft_ray._blocking import is_async
+from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
-from agentraft_ray.protocol.records import CallRecorded, decode_record
 from tests.runtime.journal.helpers import TASK, HttpError, Service, coordinator_for, rejects_drafts, run_with_answers
 
 PATIENT = {"replay_idle_s": 30}

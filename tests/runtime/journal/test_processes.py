@@ -12,9 +12,9 @@ from typing import Any
 
 import agentraft_ray
 from agentraft_ray import SyncStepContext
+from agentraft_ray._protocol.messages import CallAcknowledged, StepAsked
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
-from agentraft_ray.protocol.messages import CallAcknowledged, StepAsked
 from tests.actors.hosted import Client, compiled
 
 PROGRAM = """

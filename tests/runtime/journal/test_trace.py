@@ -26,24 +26,24 @@ from agentraft_ray import (
     VerifyInput,
     Vote,
 )
+from agentraft_ray._protocol.records import CallRecorded, encode_record
+from agentraft_ray._protocol.state import fold
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._runtime.journal.recording import ArgumentEncoder, decode_view, encode_view
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._training.cases import cases_of_run
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.agents.transcript import ModelView
-from agentraft_ray.checkpoint.codec import decode_output, encode_output
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, CallFailed, FingerprintMismatch, LogCorrupted
-from agentraft_ray.protocol.records import CallRecorded, encode_record
-from agentraft_ray.protocol.state import fold
-from agentraft_ray.runtime.compiled_pipeline import RunSettings
-from agentraft_ray.runtime.journal.recording import ArgumentEncoder, decode_view, encode_view
-from agentraft_ray.runtime.run_log import RunLogs
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.training.cases import cases_of_run
 from agentraft_ray.verifier import CachedVerifier, GroundingVerifier, RulesVerifier
-from agentraft_ray.verifier.calibration.cases import read_cases, write_cases
-from agentraft_ray.verifier.prompt import question, request_text
+from agentraft_ray.verifier._prompt import question, request_text
+from agentraft_ray.verifier.calibration._cases import read_cases, write_cases
 from tests.runtime.journal.helpers import TASK, Service, coordinator_for, run_with_answers
 
 REJECTION = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")

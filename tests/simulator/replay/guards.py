@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from agentraft_ray import Guard, GuardTrace, VerificationResult
-from agentraft_ray.protocol.records import CallRecorded, Record, RolledBack, RunReopened
+from agentraft_ray._protocol.records import CallRecorded, Record, RolledBack, RunReopened
 
 if TYPE_CHECKING:
     from tests.simulator.replay.interpreter import Interpreter

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
-from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, Record, RolledBack, RunReopened, StepCommitted
+from agentraft_ray._protocol.records import AttemptFailed, AttemptRejected, Record, RolledBack, RunReopened, StepCommitted
 from agentraft_ray.taxonomy import FailureCause
 
 __all__ = ["CANCELLED", "TOKEN", "History", "Key", "Request", "Trace"]

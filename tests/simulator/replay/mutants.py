@@ -10,28 +10,36 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol import calls, outage
+from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.messages import InnerCall
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    CallsForgotten,
+    GuardCheck,
+    OwnerClaimed,
+    RolledBack,
+    RunReopened,
+)
+from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.state import _APPLY, RunState
+from agentraft_ray._runtime import step_runner
+from agentraft_ray._runtime.child_runs import ChildRuns
+from agentraft_ray._runtime.journal import effects, step_journal
+from agentraft_ray._runtime.journal.bridges import Bridge
+from agentraft_ray._runtime.journal.call import StepCall
+from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
+from agentraft_ray._runtime.journal.delivery import DeliveryOrder
+from agentraft_ray._runtime.journal.effects import EffectHistory
+from agentraft_ray._runtime.journal.execution import Execution
+from agentraft_ray._runtime.journal.gate import Gate
+from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
+from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.journal.step_journal import StepJournal
+from agentraft_ray._runtime.step_runner import RunningStep
 from agentraft_ray.agents.agent_run import Turn
 from agentraft_ray.guard import Guard, RuleVerdict
-from agentraft_ray.protocol import calls, outage
-from agentraft_ray.protocol.journal import Journal
-from agentraft_ray.protocol.messages import InnerCall
-from agentraft_ray.protocol.records import AttemptFailed, AttemptRejected, CallsForgotten, GuardCheck, OwnerClaimed, RolledBack, RunReopened
-from agentraft_ray.protocol.run import Run
-from agentraft_ray.protocol.state import _APPLY, RunState
-from agentraft_ray.runtime import step_runner
-from agentraft_ray.runtime.child_runs import ChildRuns
-from agentraft_ray.runtime.journal import effects, step_journal
-from agentraft_ray.runtime.journal.bridges import Bridge
-from agentraft_ray.runtime.journal.call import StepCall
-from agentraft_ray.runtime.journal.cancellation import DeferredCancellation
-from agentraft_ray.runtime.journal.delivery import DeliveryOrder
-from agentraft_ray.runtime.journal.effects import EffectHistory
-from agentraft_ray.runtime.journal.execution import Execution
-from agentraft_ray.runtime.journal.gate import Gate
-from agentraft_ray.runtime.journal.guarded_effects import GuardedEffectCall
-from agentraft_ray.runtime.journal.scopes import Scope
-from agentraft_ray.runtime.journal.step_journal import StepJournal
-from agentraft_ray.runtime.step_runner import RunningStep
 from agentraft_ray.taxonomy import FailureCause
 from tests.simulator.mutants import Bug, always, forgets, planted
 

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from itertools import count
 from typing import TYPE_CHECKING
 
+from agentraft_ray._protocol.run import EFFECT_GRACE_S
 from agentraft_ray.errors import NonRetryableError
-from agentraft_ray.protocol.run import EFFECT_GRACE_S
 
 if TYPE_CHECKING:
     from tests.simulator.replay.history import Key

@@ -17,12 +17,12 @@ from typing import Any
 from unittest import mock
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, Pipeline, RunResult, Step, StepContext, Task, wrap
+from agentraft_ray._protocol.records import AttemptFailed, CallRecorded, Record, RolledBack, RunParked, decode_record
+from agentraft_ray._protocol.state import fold
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.limits import Limits
-from agentraft_ray.protocol.records import AttemptFailed, CallRecorded, Record, RolledBack, RunParked, decode_record
-from agentraft_ray.protocol.state import fold
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
 from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
@@ -75,7 +75,7 @@ class World:
         """A digest of everything that has happened."""
         return self._digest.hexdigest()
 
-    @mock.patch("agentraft_ray.runtime.log_watcher._POLL_S", 2.0)
+    @mock.patch("agentraft_ray._runtime.log_watcher._POLL_S", 2.0)
     def run(self) -> None:
         """Start processes until the run has succeeded. Raises Violation."""
         self.note("program", list(self.program), "child", list(self.child_program))

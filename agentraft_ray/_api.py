@@ -1,0 +1,405 @@
+"""`wrap`: from a pipeline and settings to a coordinator. The only place that reads environment variables and puts the parts together."""
+
+from __future__ import annotations
+
+import logging
+import os
+import warnings
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Protocol, TypedDict
+
+from agentraft_ray._providers.connections import guard_process
+from agentraft_ray._runtime.child_runs import ChildRuns
+from agentraft_ray._runtime.compiled_pipeline import ROLLBACK_DEPTH, CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray._runtime.definitions import DefinitionRecorder
+from agentraft_ray._runtime.executor import LocalPipeline
+from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._runtime.local_breakers import LocalBreakers
+from agentraft_ray._runtime.observers import EventHook, Mirror
+from agentraft_ray._runtime.provider_guard import ProcessGuard
+from agentraft_ray._runtime.step_runner import StepRunner
+from agentraft_ray._runtime.step_threads import StepThreads
+from agentraft_ray.breaker import CircuitBreaker
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._client import Client
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.client._local import LocalConnection
+from agentraft_ray.config import AgentRaftConfig
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.events import Event
+from agentraft_ray.limits import (
+    DEPLOYMENT_LIMITS,
+    Budget,
+    FreshCalibration,
+    Limits,
+    OnBreakerOpen,
+    OnUndecided,
+    Price,
+    changed_limits,
+    policy_of,
+)
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.trace import Redact
+from agentraft_ray.verifier._prices import checked_prices
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.rules import RulesVerifier
+from agentraft_ray.verifier.tiered import TieredVerifier
+
+__all__ = ["ClusterPort", "PolicyOptions", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
+
+_log = logging.getLogger("agentraft_ray")
+_warned: set[str] = set()
+
+
+class _Unset:
+    """A keyword that was not given, so that one given together with `config` can be told apart."""
+
+    def __repr__(self) -> str:
+        return "default"
+
+
+_UNSET: Any = _Unset()
+
+
+class ClusterPort(Protocol):
+    """What `wrap(cluster=)` needs of a cluster."""
+
+    def coordinator(
+        self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, on_event: EventHook | None
+    ) -> Coordinator:
+        """A coordinator whose runs execute there; pipelines named by import path keep that name."""
+
+
+class PolicyOptions(TypedDict, total=False):
+    """The keyword arguments of `wrap` that `Cluster.map` and `Cluster.submit` accept."""
+
+    verifier: Verifier | str | None
+    max_retries: int
+    failure_threshold: int
+    cooldown_seconds: float
+    rollback_on_failure: bool
+    config: AgentRaftConfig | None
+    on_breaker_open: OnBreakerOpen
+    outage_timeout_s: float
+    budget: Budget | None
+    prices: Mapping[str, Price] | None
+    require_model: bool
+    require_calibration: FreshCalibration | None
+    max_rollback_depth: int
+    rollback_on_exhaustion: bool
+    keep_rejected: bool
+    on_undecided: OnUndecided | None
+    redact: Redact | str | None
+    limits: Limits | None
+
+
+def wrap(
+    pipeline: Pipeline | str,
+    *,
+    verifier: Verifier | str | None = None,
+    store: CheckpointStore | str | Path | None = None,
+    max_retries: int = _UNSET,
+    failure_threshold: int = _UNSET,
+    cooldown_seconds: float = _UNSET,
+    rollback_on_failure: bool = _UNSET,
+    on_event: Callable[[Event], Awaitable[None] | None] | None = None,
+    config: AgentRaftConfig | None = None,
+    durability: str | None = None,
+    on_breaker_open: OnBreakerOpen = "park",
+    outage_timeout_s: float = 900.0,
+    budget: Budget | None = None,
+    prices: Mapping[str, Price] | None = None,
+    require_model: bool = False,
+    require_calibration: FreshCalibration | None = None,
+    max_rollback_depth: int = ROLLBACK_DEPTH,
+    rollback_on_exhaustion: bool = False,
+    keep_rejected: bool = False,
+    on_undecided: OnUndecided | None = None,
+    encryption_key: bytes | str | None = None,
+    redact: Redact | str | None = None,
+    limits: Limits | None = None,
+    cluster: ClusterPort | None = None,
+) -> Coordinator:
+    """Return a coordinator that runs a pipeline and verifies every output before it is committed.
+
+    `store`, `durability`, `encryption_key` and `cluster` select the deployment. The other settings are the pipeline's policy, which has
+    the same effect in one process and on a cluster.
+
+    Args:
+        pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
+        verifier: The verifier for every output, or its import path. The default applies rules, and then the model that the environment
+            configures, if any.
+        store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`), a `Path` for that data, or the URL of
+            a Redis or Valkey server. Defaults to `REDIS_URL` if it is set, and otherwise to "memory".
+        max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)` overrides it.
+        failure_threshold: The number of consecutive rejections, from at least three runs, that opens a step's breaker. Defaults to 5.
+        cooldown_seconds: How long a step's breaker stays open. Defaults to 30.
+        rollback_on_failure: Whether to roll back to a checkpoint before a retry, or to an earlier step that a verdict blames.
+        on_event: A sync or async function that receives every `Event`.
+        config: An `AgentRaftConfig`. Keyword arguments override its fields.
+        durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or "trust-server".
+        on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails ("fail").
+        outage_timeout_s: How long to keep retrying when a service used by a step or verifier is unavailable, in seconds. The run then
+            waits for `resume`. A service that has never responded is retried for at most a minute, because its address may be wrong.
+        budget: The limits on one run's attempts, tokens, cost and time, across crashes and resumes.
+        prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
+            prices for agents, verifiers and child runs. A name also matches its dated versions. Changing prices does not change the
+            pipeline's fingerprint.
+        require_model: Whether to raise an error instead of a warning if only rules would verify a HIGH step.
+        require_calibration: The calibration that a model must have to verify HIGH steps. If it expires during a run, the run waits.
+        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to earlier steps.
+        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step verified again, and rolled back if
+            that step is rejected.
+        keep_rejected: Whether to store rejected outputs for as long as their run, for ``agentraft verifier logs``. Otherwise the log
+            holds only their digests.
+        on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when verifiers abstain or a step repeats a
+            rejected output. Approving the output later resumes the run in both cases.
+        encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are encrypted (AES-GCM).
+        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the arguments of a call before they are
+            recorded. The call itself receives the real arguments. If the function raises, all arguments of that call are masked.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` replaces the default of `retention_s`.
+        cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has its own store and key.
+
+    Returns:
+        The coordinator. It connects to its store on first use.
+
+    Raises:
+        InvalidConfig: A setting is invalid, or cannot take effect in this deployment.
+        VerifierUnavailable: The provider that the environment selects is not installed.
+
+    >>> from agentraft_ray import Pipeline, Step, Task
+    >>> coordinator = wrap(Pipeline([Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")]), store="memory")
+    >>> coordinator.run_sync(Task("world")).output
+    'Hello, world.'
+    """
+    found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    judge = import_object(verifier) if isinstance(verifier, str) else verifier
+    _check_kinds(found, judge, on_event, config)
+    given = config or AgentRaftConfig()
+    store = given.store if store is None else store
+    limits = given.limits if limits is None else limits
+    if not isinstance(limits, Limits):
+        raise InvalidConfig(f"limits must be a Limits object, got {type(limits).__name__}. Use limits=Limits(...).")
+    settings = RunSettings(
+        retry=given.retry if max_retries is _UNSET else replace(given.retry, max_retries=max_retries),
+        failure_threshold=5 if failure_threshold is _UNSET else failure_threshold,
+        cooldown_seconds=30.0 if cooldown_seconds is _UNSET else cooldown_seconds,
+        rollback_on_failure=given.rollback_on_failure if rollback_on_failure is _UNSET else rollback_on_failure,
+        on_breaker_open=on_breaker_open,
+        outage_timeout_s=outage_timeout_s,
+        budget=budget,
+        require_model=require_model,
+        require_calibration=require_calibration,
+        max_rollback_depth=max_rollback_depth,
+        rollback_on_exhaustion=rollback_on_exhaustion,
+        limits=policy_of(limits),
+        keep_rejected=keep_rejected,
+        on_undecided=on_undecided,
+        prices=checked_prices(prices),
+        redact=redact,
+    )
+    hook = on_event or given.on_event
+    if cluster is not None:
+        _refuse_on_cluster(store=store, durability=durability, encryption_key=encryption_key, breaker=given.breaker)
+        _reject_deployment_limits(limits)
+        return cluster.coordinator(pipeline, given.verifier if verifier is None else verifier, settings, hook)
+    plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
+    compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
+    _tell_missing(compiled.own_verifiers)
+    cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
+    limits = _limits_with_store(limits, store) if isinstance(store, RunStore) else _with_retention(limits)
+    run_store, mirror = _open_store(store, durability, limits)
+    owns_store = not isinstance(store, RunStore)
+    recorder = None
+    if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
+        recorder = DefinitionRecorder(pipeline, given.verifier if verifier is None else verifier, settings, compiled.plan)
+    return coordinator_of(
+        compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, lease_ttl_s=limits.lease_ttl_s, recorder=recorder
+    )
+
+
+def coordinator_of(
+    compiled: CompiledPipeline,
+    store: RunStore,
+    cipher: Cipher,
+    on_event: EventHook | None = None,
+    *,
+    mirror: Mirror | None = None,
+    owns_store: bool = False,
+    lease_ttl_s: float = Limits.lease_ttl_s,
+    recorder: DefinitionRecorder | None = None,
+) -> Coordinator:
+    """A coordinator in this process for a pipeline that was put together already; `owns_store`: it closes the store with itself.
+
+    Raises InvalidConfig for one with steps that need processes of their own.
+    """
+    client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
+    make_pipeline = pipeline_factory(compiled, client, on_event)
+    connection = LocalConnection(compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder)
+    return Coordinator(compiled, client, connection, on_event)
+
+
+def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: EventHook | None) -> Callable[[], LocalPipeline]:
+    """Return a function that prepares a pipeline for execution on the running event loop. All its results share their breakers.
+
+    Raises:
+        InvalidConfig: A step needs a process of its own.
+    """
+    _check_placement(compiled.pipeline)
+    store, cipher = client.store, client.logs.cipher
+    if isinstance(store, LoggedCheckpointStore):
+        store.own_cipher = cipher
+    breakers = LocalBreakers(compiled.policy, compiled.plain)
+
+    def child(pipeline: Pipeline) -> Coordinator:
+        """For a pipeline that a step runs. It has its own threads: the waiting step keeps one."""
+        inner = compile_pipeline(pipeline, compiled.verifier, compiled.child_settings)
+        return coordinator_of(inner, store, cipher, on_event, lease_ttl_s=client.lease_ttl_s)
+
+    def make_pipeline() -> LocalPipeline:
+        guard_process(ProcessGuard())
+        runner = StepRunner(StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes)
+        return LocalPipeline(compiled, breakers, runner, ChildRuns(child))
+
+    return make_pipeline
+
+
+def _chosen(verifier: Verifier | None) -> Verifier:
+    """The verifier to judge with. What it lacks in this process is said, and no more than that: it may be set before the first run."""
+    if verifier is None:
+        found = default_verifier()
+        for line in found.missing():  # only of what was forced: what is merely found is installed
+            raise VerifierUnavailable(line)
+        return found
+    _tell_missing([verifier])
+    return verifier
+
+
+def _tell_missing(verifiers: Iterable[Verifier]) -> None:
+    for line in dict.fromkeys(line for verifier in verifiers for line in verifier.missing()):
+        _log.warning("%s", line)
+
+
+def default_verifier() -> Verifier:
+    """The default verifier: rules, then the model that the environment names."""
+    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - providers are needed only without a chosen verifier
+
+    return TieredVerifier(l1=RulesVerifier(), l2=detect(os.environ))
+
+
+def _refuse_on_cluster(**given: object) -> None:
+    """Say where a setting belongs that one pipeline on a cluster cannot have for itself."""
+    wrong = [name for name, value in given.items() if value is not None]
+    if wrong:
+        raise InvalidConfig(
+            f"{', '.join(wrong)}= and cluster= do not go together: a cluster has one store, one key and breakers of its own; "
+            "set them in Cluster.launch(...), and failure_threshold= and cooldown_seconds= here"
+        )
+
+
+def _reject_deployment_limits(limits: Limits) -> None:
+    for name, value in changed_limits(limits).items():
+        if name in DEPLOYMENT_LIMITS:
+            raise InvalidConfig(
+                f"Limits.{name} must be left unset with cluster=, got {value!r}. All pipelines of a cluster share its store: "
+                f"use Cluster.launch({name}=...)."
+            )
+
+
+def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
+    """Return the limits for a store that the caller created. The lease may be set on either side.
+
+    Raises:
+        InvalidConfig: A field is set only on the side that does not apply it.
+    """
+    of_store: Limits = getattr(store, "limits", Limits())
+    for name, value in changed_limits(limits).items():
+        if name in DEPLOYMENT_LIMITS and name != "lease_ttl_s" and value != getattr(of_store, name):
+            raise InvalidConfig(
+                f"Limits.{name} must match the store object ({getattr(of_store, name)!r}), got {value!r}. "
+                "Pass the limits to the store's constructor."
+            )
+    for name, value in changed_limits(of_store).items():
+        if name not in DEPLOYMENT_LIMITS and value != getattr(limits, name):
+            raise InvalidConfig(f"Limits.{name} must be passed to wrap(limits=), got {value!r} only in the store, which does not use it.")
+    return limits if "lease_ttl_s" in changed_limits(limits) else replace(limits, lease_ttl_s=of_store.lease_ttl_s)
+
+
+def _check_kinds(pipeline: object, verifier: object, on_event: object, config: object) -> None:
+    if not isinstance(pipeline, Pipeline):
+        raise InvalidConfig(f"wrap takes a Pipeline, not {type(pipeline).__name__}; write wrap(Pipeline([...]))")
+    if config is not None and not isinstance(config, AgentRaftConfig):
+        raise InvalidConfig(f"config must be an AgentRaftConfig, not {type(config).__name__}")
+    if verifier is not None and not isinstance(verifier, Verifier):
+        if isinstance(verifier, type) and issubclass(verifier, Verifier):
+            raise InvalidConfig(f"verifier must be a Verifier, and {verifier.__name__} is a class of them: write {verifier.__name__}()")
+        raise InvalidConfig(f"verifier must be a Verifier, not {type(verifier).__name__}; CallableVerifier makes one of a function")
+    if on_event is not None and not callable(on_event):
+        raise InvalidConfig(f"on_event must be a function of an event, not {type(on_event).__name__}")
+
+
+def _plain_breaker(given: CircuitBreaker | None, failure_threshold: int, cooldown_seconds: float) -> CircuitBreaker | None:
+    """The plain breaker of the config, or one like it where a keyword overrides a setting of it."""
+    if given is None or (failure_threshold is _UNSET and cooldown_seconds is _UNSET):
+        return given
+    return CircuitBreaker(
+        failure_threshold=given.failure_threshold if failure_threshold is _UNSET else failure_threshold,
+        cooldown_seconds=given.cooldown_seconds if cooldown_seconds is _UNSET else cooldown_seconds,
+    )
+
+
+def _check_placement(pipeline: Pipeline) -> None:
+    isolated = [step.name for step in pipeline.block if step.isolate is not None]
+    if isolated:
+        raise InvalidConfig(f"step {isolated[0]!r}: isolate= needs worker processes; run it on a cluster")
+    placed = [step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources]
+    if placed and "placement" not in _warned:
+        _warned.add("placement")
+        names = ", ".join(placed[:5])
+        warnings.warn(f"num_cpus, num_gpus and resources ({names}) place steps on a cluster; in one process they say nothing", stacklevel=5)
+
+
+def _with_retention(limits: Limits) -> Limits:
+    """Apply AGENTRAFT_RETENTION_S, unless the limits set the retention."""
+    text = os.environ.get("AGENTRAFT_RETENTION_S")
+    if not text or "retention_s" in changed_limits(limits):
+        return limits
+    if not text.isdecimal() or int(text) < 1:
+        raise InvalidConfig(f"AGENTRAFT_RETENTION_S must be a positive integer (seconds), got {text!r}.")
+    return replace(limits, retention_s=int(text))
+
+
+def _open_store(store: CheckpointStore | str | Path | None, durability: str | None, limits: Limits) -> tuple[RunStore, Mirror | None]:
+    if store is None:
+        store = os.environ.get("REDIS_URL") or "memory"
+    if isinstance(store, RunStore):
+        if durability is not None and durability != store.durability:
+            raise InvalidConfig(f"durability={durability!r} does not fit a store made with {store.durability!r}; set it there")
+        return store, None
+    if isinstance(store, CheckpointStore):
+        if durability not in {None, "memory"}:
+            raise InvalidConfig(
+                f"durability={durability!r} was asked for, but {type(store).__name__} is a checkpoint store of your own: it mirrors a log "
+                "that lies in memory. Pass store='embedded' or a server's URL for a durable log"
+            )
+        return InMemoryCheckpointStore(limits=limits), Mirror(store)
+    if str(store) == "memory":
+        if durability not in {None, "memory"}:
+            raise InvalidConfig(f"durability={durability!r} needs a durable store: store='embedded' or a server's URL")
+        return InMemoryCheckpointStore(limits=limits), None
+    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415 - redis only where it is used
+    from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
+
+    wanted = durability or "fsync"
+    if str(store) == "embedded":
+        return RedisCheckpointStore.embedded(durability=wanted, limits=limits), None
+    if "://" in str(store):
+        return RedisCheckpointStore(str(store), durability=wanted, limits=limits), None
+    if isinstance(store, Path):
+        return RedisCheckpointStore.embedded(store, durability=wanted, limits=limits), None
+    raise InvalidConfig(f"store={redact(str(store))!r} is unknown; use a store, 'memory', 'embedded', a directory (Path) or a redis:// URL")

@@ -1,0 +1,156 @@
+"""Runs in the process of a command: one store, one coordinator per pipeline, a limited number of runs at a time, and a clean stop at
+Ctrl-C."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from types import TracebackType
+from typing import NamedTuple, Self
+
+from agentraft_ray._api import coordinator_of
+from agentraft_ray._identity import check_run_id
+from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray.client._batch import Batch
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.client._subscriptions import undecided
+from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
+from agentraft_ray.cluster._progress import ProgressLine, Tally
+from agentraft_ray.cluster._settings import ClusterSettings
+from agentraft_ray.cluster._stores import cipher_of, store_of
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.events import Event
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import RunResult
+
+__all__ = ["LocalDriver", "RetryOptions"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+class RetryOptions(NamedTuple):
+    """How a run is tried again; see `Coordinator.retry`."""
+
+    budget: Budget | None
+    by: str
+    fresh: bool = False
+
+
+class LocalDriver:
+    """An async context: inside, runs are driven; the first Ctrl-C or SIGTERM puts all of them aside, the second one ends the process."""
+
+    def __init__(self, place: ClusterSettings, settings: RunSettings, hook: Callable[[Event], None] | None) -> None:
+        self._store = store_of(place)
+        self._cipher = cipher_of(place)
+        self._lease_ttl_s = place.lease_ttl_s
+        self._settings = settings
+        self._hook = hook
+        self._coordinators: dict[bytes, Coordinator] = {}
+        self._named: Coordinator | None = None
+        self._ending: asyncio.Task[None] | None = None
+        self._interrupt = asyncio.Event()
+
+    async def __aenter__(self) -> Self:
+        loop = asyncio.get_running_loop()
+        for number in _SIGNALS:
+            loop.add_signal_handler(number, self._interrupted)
+        await self._store.open()
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        if self._ending is not None:
+            await self._ending
+        await self._drain()
+        await self._store.close()
+        for number in _SIGNALS:
+            asyncio.get_running_loop().remove_signal_handler(number)
+
+    async def drive(self, what: Task | str, pipeline: str, verifier: str, again: RetryOptions | None = None) -> RunResult:
+        """Run a task with the named pipeline, or resume a run by its id: with that pipeline, or with the one that the store has recorded.
+
+        `again`: that run has failed, and is tried again."""
+        if isinstance(what, Task):
+            check_run_id(what.id)
+            return await (await self.named(pipeline, verifier)).run(what)
+        check_run_id(what)
+        if pipeline:
+            coordinator = await self.named(pipeline, verifier)
+        else:
+            coordinator = self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
+        return await (coordinator.resume(what) if again is None else coordinator.retry(what, **again._asdict()))
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether it was interrupted."""
+        return self._interrupt.is_set()
+
+    async def drive_all(
+        self, wanted: Sequence[Task | str], pipeline: str, verifier: str, max_concurrency: int, line: ProgressLine | None
+    ) -> list[RunResult]:
+        """`drive` many runs. Return their results in the order in which they end, with the runs that wait for a human last."""
+        tally, results = Tally(len(wanted)), []
+
+        def show() -> None:
+            if line is not None:
+                line(tally.progress(batch.running, len(batch.waiting)))
+
+        batch = Batch(
+            lambda what: self.drive(what, pipeline, verifier),
+            lambda run_ids: undecided(self._store, run_ids),
+            max_concurrency,
+            self._settings.limits.verifier_park_retry_s,
+            self._interrupt,
+            show,
+        )
+        async for result in batch.results(wanted):
+            results.append(result)
+            if not result.is_parked:
+                tally.note(result)
+                show()
+        if line is not None:
+            line.end(tally.progress(0, sum(result.is_parked for result in results)))
+        return results
+
+    async def named(self, pipeline: str, verifier: str) -> Coordinator:
+        """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""
+        if self._named is None:
+            found = load_reference(pipeline, verifier, self._settings)
+            self._named = self._coordinator(found)
+            await keep(self._store, found)
+        return self._named
+
+    def _coordinator(self, found: PipelineReference) -> Coordinator:
+        known = self._coordinators.get(found.fingerprint)
+        if known is None:
+            known = self._coordinators[found.fingerprint] = coordinator_of(
+                found.compiled, self._store, self._cipher, self._hook, lease_ttl_s=self._lease_ttl_s
+            )
+        return known
+
+    def _interrupted(self) -> None:
+        if self._interrupt.is_set():
+            for number in _SIGNALS:
+                asyncio.get_running_loop().remove_signal_handler(number)
+            signal.raise_signal(signal.SIGINT)
+        self._interrupt.set()
+        self._ending = asyncio.create_task(self._drain(), name="putting runs aside")
+
+    async def _drain(self) -> None:
+        await asyncio.gather(*(coordinator.close() for coordinator in self._coordinators.values()))
+
+
+def _served() -> Iterator[PipelineReference]:
+    """The pipelines that the settings of a server name, as far as they can be imported here."""
+    from agentraft_ray.cluster._settings import made  # noqa: PLC0415
+    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - only where the store does not know a pipeline
+
+    for name, one in made(ServeSettings).pipelines.items():
+        try:
+            yield load_reference(one.path, one.verifier, one.run_settings())
+        except AgentRaftError as error:
+            _log.warning("pipeline %s of [serve.pipelines] cannot be loaded: %s", name, error)

@@ -1,0 +1,189 @@
+"""Options that many commands share: where the store is, how to print, and the settings of runs."""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agentraft_ray._cli.output import Printer
+
+if TYPE_CHECKING:
+    from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray.client import Client
+    from agentraft_ray.cluster._settings import ClusterSettings
+
+__all__ = ["Duration", "RunOptions", "budget_option", "by_option", "client_of", "json_option", "pair", "run_options", "store_options"]
+
+Command = Callable[..., Any]
+
+_UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+_PLACE = ("store", "directory", "prefix", "durability")
+
+
+def store_options(command: Command) -> Command:
+    """``--store``, ``--directory`` ... : the command gets the settings as `place`."""
+
+    @click.option("--store", metavar="URL", help="A Redis or Valkey server, or 'embedded': a server of our own on this machine.")
+    @click.option("--directory", type=click.Path(path_type=Path), help="Data directory of the embedded store (default .agentraft).")
+    @click.option("--prefix", help="How the store's keys begin (default agentraft).")
+    @click.option("--durability", help="What the store must promise: fsync, replicated(n), memory or trust-server.")
+    @click.option("--config", type=click.Path(exists=True, dir_okay=False), help="A file of settings instead of agentraft.toml.")
+    @functools.wraps(command)
+    def with_place(*args: Any, config: str | None, **words: Any) -> Any:
+        from agentraft_ray.cluster._stores import settings_here  # noqa: PLC0415 - pydantic takes its time
+
+        if config is not None:
+            os.environ["AGENTRAFT_CONFIG"] = config
+        given = {name: value for name in _PLACE if (value := words.pop(name)) is not None}
+        _refuse_password(given.get("store", ""))
+        return command(*args, place=settings_here(**given), **words)
+
+    return with_place
+
+
+def _refuse_password(url: str) -> None:
+    from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415
+
+    if redact(url) != url:
+        raise click.UsageError(
+            "--store with a password shows it to every user of this machine, in the list of processes: set AGENTRAFT_STORE, or write "
+            "store = ... to a file that only you can read, and name that by --config"
+        )
+
+
+def json_option(command: Command) -> Command:
+    """``--json``: the command gets a `printer`."""
+
+    @click.option("--json", "as_json", is_flag=True, help="Print JSON, for programs.")
+    @functools.wraps(command)
+    def with_printer(*args: Any, as_json: bool, **words: Any) -> Any:
+        return command(*args, printer=Printer(as_json), **words)
+
+    return with_printer
+
+
+def by_option(command: Command) -> Command:
+    """``--by``: who decides, for the log."""
+    return click.option("--by", default=lambda: os.environ.get("USER", ""), help="Who decides, for the log (default: $USER).")(command)
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """The settings of runs that were given as options, by the names that `wrap` has for them."""
+
+    given: Mapping[str, Any]
+
+    def over(self, usual: Mapping[str, Any]) -> RunSettings:
+        """All settings of a run; `usual` holds where an option is not given. Raises InvalidConfig."""
+        return _run_settings(**{**usual, **self.given})
+
+
+def budget_option(command: Command) -> Command:
+    """``--budget``: the command gets the limits by their names."""
+    return click.option(
+        "--budget",
+        multiple=True,
+        metavar="NAME=N",
+        callback=lambda _, __, given: dict(map(pair, given)),
+        help="Limits: attempts, tokens, usd, seconds, reserve_tokens, reserve_usd.",
+    )(command)
+
+
+def run_options(command: Command) -> Command:
+    """``--max-retries``, ``--budget`` ... : the command gets them as `settings`, a `RunOptions`."""
+
+    @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2, advised at most 3).")
+    @click.option("--failure-threshold", type=click.IntRange(1), help="Rejections in a row that open a step's breaker (default 5).")
+    @click.option("--cooldown", "cooldown_seconds", type=float, help="Seconds that a breaker stays open (default 30).")
+    @click.option(
+        "--on-breaker-open", type=click.Choice(["fail", "park"]), help="What a run does at an open breaker (default park: it waits)."
+    )
+    @click.option(
+        "--outage-timeout",
+        "outage_timeout_s",
+        type=click.FloatRange(0),
+        help="Seconds that a run waits by itself for a service (default 900).",
+    )
+    @budget_option
+    @click.option("--require-model", is_flag=True, default=None, help="Refuse to judge HIGH steps by rules alone.")
+    @click.option(
+        "--keep-rejected", is_flag=True, default=None, help="Keep rejected outputs beside the log, for `agentraft verifier logs`."
+    )
+    @functools.wraps(command)
+    def with_settings(*args: Any, **words: Any) -> Any:
+        names = (
+            "max_retries",
+            "failure_threshold",
+            "cooldown_seconds",
+            "on_breaker_open",
+            "outage_timeout_s",
+            "require_model",
+            "keep_rejected",
+        )
+        given = {name: value for name in names if (value := words.pop(name)) is not None}
+        if words["budget"]:
+            given["budget"] = words["budget"]
+        del words["budget"]
+        return command(*args, settings=RunOptions(given), **words)
+
+    return with_settings
+
+
+def _run_settings(*, budget: Mapping[str, Any] | None = None, max_retries: int = 2, **words: Any) -> RunSettings:
+    from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
+    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
+    from agentraft_ray.limits import RetryPolicy  # noqa: PLC0415
+
+    return RunSettings(retry=RetryPolicy(max_retries=max_retries), budget=budget_of(budget or {}), **words)
+
+
+@asynccontextmanager
+async def client_of(place: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
+    """The client of the store that the settings name, open. Who `follows` runs waits for a store as long as they do, others but a moment.
+
+    Raises InvalidConfig, StoreUnavailable, DurabilityUnverified.
+    """
+    from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
+    from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
+    from agentraft_ray.client import Client  # noqa: PLC0415
+    from agentraft_ray.cluster._stores import LOOK_S, cipher_of, store_of  # noqa: PLC0415
+
+    has_runs = place.store != "embedded" or data_directory(place.directory).is_dir()
+    store = store_of(place, wait_s=None if follows else LOOK_S) if has_runs else InMemoryCheckpointStore()  # a look makes no directory
+    client = Client(store, cipher_of(place), lease_ttl_s=place.lease_ttl_s)
+    try:
+        await store.open()
+        yield client
+    finally:
+        await client.close()
+        await store.close()
+
+
+class Duration(click.ParamType[float]):
+    """Seconds from ``90s``, ``15m``, ``12h``, ``7d``."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if isinstance(value, float):
+            return value
+        match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", str(value))
+        if match is None:
+            self.fail(f"{value!r} is no duration; write 90s, 15m, 12h or 7d", param, ctx)
+        return float(match[1]) * _UNITS[match[2]]
+
+
+def pair(text: str) -> tuple[str, str]:
+    """A name and a value from ``NAME=VALUE``."""
+    name, mark, value = text.partition("=")
+    if not mark or not name:
+        raise click.BadParameter(f"{text!r} is no NAME=VALUE")
+    return name, value

@@ -1,0 +1,110 @@
+"""The rules for commands from outside the run: approve, deny, answer, wake and cancel."""
+
+from __future__ import annotations
+
+from agentraft_ray._protocol import dispatch, verification
+from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.messages import (
+    CommandReceived,
+)
+from agentraft_ray._protocol.records import (
+    HUMAN,
+    CommandTaken,
+    ErrorInfo,
+)
+from agentraft_ray._protocol.run import Run
+from agentraft_ray.errors import ErrorType
+from agentraft_ray.taxonomy import VerificationResult
+
+__all__ = ["end_wait", "take_command"]
+
+
+def take_command(run: Run, command: CommandReceived) -> None:
+    """Approve, deny, answer, wake or cancel. A command that does not apply is taken without effect, so that it leaves the inbox."""
+    run.taken(command.id)
+    attempt = run.attempts.get(command.step)
+    if command.id in run.state.commands:
+        _take(run, command, False)
+    elif command.kind == "cancel":
+        _take(run, command, True)
+        message = f"cancelled by {command.by or 'command'}"
+        run.finish("cancelled", ErrorInfo("RunCancelled", message, {"by_parent": True} if command.by_parent else {}))
+    elif command.kind == "answer":
+        _take_answer(run, attempt, command)
+    elif command.kind == "wake":
+        _take_wake(run, command)
+    elif attempt is None or command.kind not in ("approve", "deny"):
+        _take(run, command, False)
+    elif attempt.phase is Phase.GATE and command.lineage == attempt.lineage and not command.output:
+        _decide_gate(run, attempt, command)
+    elif attempt.phase is Phase.APPROVAL and _is_about(command, attempt):
+        _decide_approval(run, attempt, command)
+    else:
+        _take(run, command, False)
+
+
+def _take_answer(run: Run, attempt: Attempt | None, command: CommandReceived) -> None:
+    """The first answer counts."""
+    question = run.state.questions.get(command.step, {}).get(command.output)
+    applied = question is not None and (not question.options or command.note in question.options)
+    _take(run, command, applied)
+    if applied and attempt is not None:
+        dispatch.answered(run, attempt)
+
+
+def _take_wake(run: Run, command: CommandReceived) -> None:
+    """Resume the steps that may be waiting for a child run that has received a command."""
+    attempts = [one for one in run.attempts.values() if one.children or one.phase is Phase.RUNNING]
+    _take(run, command, bool(attempts))
+    for attempt in attempts:
+        if attempt.step in run.attempts:  # resuming an earlier one may have exhausted the budget
+            dispatch.wake(run, attempt)
+
+
+def end_wait(run: Run, attempt: Attempt) -> None:
+    """A question has timed out, or a child run is due to continue."""
+    late = [(name, one) for name, one in run.state.questions.get(attempt.step, {}).items() if one.until and one.until <= run.now]
+    for name, question in late:
+        command = CommandReceived(f"late-{name.hex()}", "answer", attempt.step, attempt.lineage, name, "", question.default)
+        _take(run, command, True)
+    if late:
+        dispatch.answered(run, attempt)
+    else:
+        dispatch.resume_step(run, attempt)
+
+
+def _take(run: Run, command: CommandReceived, applied: bool) -> None:
+    run.persist(
+        CommandTaken(command.id, command.kind, command.step, command.lineage, command.output, command.by, command.note, applied, run.now)
+    )
+
+
+def _is_about(command: CommandReceived, attempt: Attempt) -> bool:
+    return attempt.payload is not None and (command.lineage, command.output) == (attempt.lineage, attempt.payload.digest)
+
+
+def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
+    """May the step run?"""
+    _take(run, command, True)
+    if command.kind == "approve":
+        run.close(attempt, "released")
+    else:
+        name = run.plan.name(attempt.step)
+        run.fail(attempt.step, "ApprovalDenied", f"step {name!r} was not allowed to run{_because(command)}")
+
+
+def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:
+    """Decide about an output that waits for approval."""
+    _take(run, command, True)
+    assert attempt.certificate is not None
+    if command.kind == "approve":
+        verification.commit(run, attempt, attempt.certificate)
+        return
+    hint = command.note or "A person refused this output."
+    why = f"{command.by or 'a person'} refused it{_because(command)}"
+    by = HUMAN + command.by
+    verification.reject(run, attempt, VerificationResult.fail(ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True))
+
+
+def _because(command: CommandReceived) -> str:
+    return f": {command.note}" if command.note else ""

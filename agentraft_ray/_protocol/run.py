@@ -1,0 +1,222 @@
+"""A run as its owner works on it: the state in its log, the attempts in progress, and the decisions that are not appended yet.
+
+The rules of the protocol (`dispatch`, `verification`, `commands` and others) are functions over a `Run`. They read its state,
+and answer with `persist` (a record for the log), `command` (an action that follows the append) and the phase of an attempt.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Any
+
+from agentraft_ray._identity import OwnerToken
+from agentraft_ray._protocol.announce import announcements
+from agentraft_ray._protocol.attempt import ASKING, Attempt, RunningEffect
+from agentraft_ray._protocol.messages import Announce, AnyCommand, Call, CancelAttempt, ReleasePermit
+from agentraft_ray._protocol.records import CostBooked, ErrorInfo, Payload, Record, RunFinished, encode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]
+
+EFFECT_GRACE_S = 30.0
+"""How long a run waits for the result of an effect whose attempt has ended, in seconds."""
+
+Encrypt = Callable[[str, int, bytes, bytes], bytes]
+"""(run id, index, record bytes, head hash before it) -> stored bytes."""
+
+
+class Run:
+    """`attempts` are the open ones, by step. `late` = the cost of replies that is in no record yet.
+
+    `running_effects` are the effects in flight, by id. `deferred` are the actions that wait until these have finished; no attempt is open
+    meanwhile. The rest as in `RunMachine`.
+    """
+
+    __slots__ = (
+        "_blobs",
+        "_bytes",
+        "_calls",
+        "_commands",
+        "_decided",
+        "_encrypt",
+        "_needs",
+        "_next_call",
+        "_records",
+        "_taken",
+        "attempts",
+        "deferred",
+        "late",
+        "listening",
+        "now",
+        "plan",
+        "policies",
+        "running_effects",
+        "state",
+        "token",
+    )
+
+    def __init__(self, state: RunState, *, encrypt: Encrypt | None = None, listening: bool = True) -> None:
+        self.state = state
+        self.plan = state.plan
+        self.policies = state.plan.policies
+        self.token: OwnerToken = state.token
+        self.listening = listening
+        self.now = 0.0
+        self.attempts: dict[int, Attempt] = {}
+        self.late: Cost = FREE
+        self.running_effects: dict[bytes, RunningEffect] = {}
+        self.deferred: tuple[Callable[[], None], ...] = ()
+        self._calls: dict[int, Attempt] = {}
+        self._next_call = 0
+        self._encrypt = encrypt
+        # The next append, and what follows it:
+        self._records: list[bytes] = []
+        self._decided: list[Record] = []
+        self._blobs: tuple[tuple[bytes, bytes], ...] = ()
+        self._needs: tuple[bytes, ...] = ()
+        self._taken: tuple[str, ...] = ()
+        self._bytes = 0  # of its records and blobs
+        self._commands: list[AnyCommand] = []
+
+    # --- records and commands ----------------------------------------------------------------------------------------------
+
+    def persist(self, record: Record) -> None:
+        """Decide on a record: fold it into the state and queue it for the log."""
+        state = self.state
+        stored = encode_record(record)
+        if self._encrypt is not None:
+            stored = self._encrypt(state.run_id, state.index, stored, state.head)
+        state.apply(record, stored)
+        self._records.append(stored)
+        self._bytes += len(stored)
+        self._decided.append(record)
+        if self.listening:
+            self._commands.extend(announcements(state, record, state.index - 1))
+
+    def command(self, command: AnyCommand) -> None:
+        """Queue an action for after the next append."""
+        self._commands.append(command)
+
+    def announce(self, type_: str, step: int, attempt: int, detail: str = "") -> None:
+        """Announce something that no record has."""
+        if self.listening:
+            self._commands.append(Announce(type_, step, attempt, detail=detail, at=self.now))
+
+    def stored(self, payload: Payload) -> Payload:
+        """The payload as a record carries it: a long one becomes a blob of the same append."""
+        if payload.data is None:
+            self._needs += (payload.digest,)
+            return payload
+        if payload.size <= self.policies.max_inline_bytes:
+            return payload
+        self.keep(payload)
+        return Payload(payload.digest, payload.size, None)
+
+    def keep(self, payload: Payload) -> None:
+        """Write an output beside the log, with the next append."""
+        if payload.data is not None:
+            self._blobs += ((payload.digest, payload.data),)
+            self._bytes += payload.size
+
+    def taken(self, command_id: str) -> None:
+        """The next append removes this command from the run's inbox."""
+        self._taken += (command_id,)
+
+    def book_late(self, *, given_up: tuple[tuple[int, int, int], ...] = (), unmade: tuple[tuple[int, int, int], ...] = ()) -> None:
+        """Append the costs that no other record has."""
+        if given_up or unmade or self.late != FREE:
+            self.persist(CostBooked(self.late, self.now, given_up, unmade))
+        self.late = FREE
+
+    # --- the end of a run --------------------------------------------------------------------------------------------------
+
+    def stop_work(self, then: Callable[[], None], grace_s: float = EFFECT_GRACE_S) -> None:
+        """Abandon all attempts, and call `then` when the effects in flight are recorded, or after `grace_s` seconds."""
+        for attempt in list(self.attempts.values()):
+            self.abandon(attempt)
+        if not self.running_effects:
+            then()
+            return
+        self.deferred += (then,)
+        for effect in self.running_effects.values():
+            effect.due = min(effect.due or self.now + grace_s, self.now + grace_s)
+
+    def finish(self, outcome: str, error: ErrorInfo | None) -> None:
+        """End the run and all its work in progress."""
+        self.stop_work(lambda: self.persist(RunFinished(outcome, error, self.late, self.now)))
+
+    def fail(self, step: int, kind: str, message: str, **fields: Any) -> None:
+        """End the run with an error at `step`. `fields` are those of the error class `kind`."""
+        self.finish("failed", ErrorInfo(kind, message, {"step": self.plan.name(step), "step_index": step, **fields}))
+
+    # --- calls: what an attempt waits for ----------------------------------------------------------------------------------
+
+    def open_call(self, attempt: Attempt, purpose: int = -1) -> Call:
+        """A new call that `attempt` waits for."""
+        self._next_call = number = self._next_call + 1
+        self._calls[number] = attempt
+        attempt.calls[number] = purpose
+        return Call(self.token, number)
+
+    def close_call(self, attempt: Attempt, number: int) -> int:
+        """The call was answered. Returns its purpose."""
+        del self._calls[number]
+        self._await_effects_of(number)
+        return attempt.calls.pop(number)
+
+    def abandon_calls(self, attempt: Attempt) -> None:
+        """The attempt waits for none of its calls any more."""
+        for number in attempt.calls:
+            del self._calls[number]
+            self._await_effects_of(number)
+            call = Call(self.token, number)
+            waiting = len(self._commands)
+            self._commands = [command for command in self._commands if getattr(command, "call", None) != call]
+            # What was never sent needs no cancelling, and must not be sent after the append that closed it.
+            if len(self._commands) == waiting and attempt.phase not in ASKING:
+                self._commands.append(CancelAttempt(call))
+        attempt.calls.clear()
+
+    def _await_effects_of(self, call: int) -> None:
+        for effect in self.running_effects.values():
+            if effect.call == call:
+                effect.due = self.now + EFFECT_GRACE_S
+
+    # --- the end of an attempt ---------------------------------------------------------------------------------------------
+
+    def close(self, attempt: Attempt, outcome: str) -> None:
+        """End an attempt. `outcome` is for the breaker."""
+        self.abandon_calls(attempt)
+        self.release(attempt, outcome)
+        self.release_probe(attempt, "released")
+        self.attempts.pop(attempt.step, None)
+
+    def abandon(self, attempt: Attempt) -> None:
+        """End an attempt without a record. Its cost is booked all the same."""
+        self.late = self.late + attempt.cost.less(attempt.booked)
+        self.close(attempt, "released")
+
+    def release(self, attempt: Attempt, outcome: str) -> None:
+        """Give the breaker's permit back."""
+        if attempt.permit is not None:
+            self._commands.append(ReleasePermit(attempt.permit, outcome))
+            attempt.permit = None
+
+    def release_probe(self, attempt: Attempt, outcome: str) -> None:
+        """Give the permit to try a service back."""
+        if attempt.probe is not None:
+            self._commands.append(ReleasePermit(attempt.probe, outcome))
+            attempt.probe = None
+
+    # --- names and delays --------------------------------------------------------------------------------------------------
+
+    def attempt_id(self, step: int, lineage: int, number: int) -> str:
+        """The name of an attempt outside of its run."""
+        return f"{self.state.run_id}/{step}/{lineage}/{number}"
+
+    def jitter(self, attempt: Attempt) -> float:
+        """Between 0 and 1, from a hash of the attempt's id: different for each attempt, and the same on every replay."""
+        name = self.attempt_id(attempt.step, attempt.lineage, attempt.number)
+        return hashlib.sha256(name.encode()).digest()[0] / 255.0

@@ -1,0 +1,837 @@
+"""The durable state of a run: the fold of its log, without anything that a crash would lose.
+
+`RunState.apply` is the only way to change it. The machine applies a record when it decides on it, everyone else when reading a log, so live
+state and fold are the same function. A record that cannot follow the ones before it is refused with LogCorrupted: for instance, a commit
+without a passing certificate for exactly that output cannot be folded, from any writer.
+
+Per step it keeps 41 bytes (status, position, output digest) and more only for steps that did not commit at once.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Callable, Iterable, Set
+from typing import Any, NamedTuple, TypeVar
+
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken, chain, digest, digest_of_parts
+from agentraft_ray._protocol.history import StepHistory
+from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._protocol.records import (
+    EFFECT_END_STAGES,
+    AttemptFailed,
+    AttemptRejected,
+    AttemptStarted,
+    CallRecorded,
+    CallsForgotten,
+    Certificate,
+    CommandTaken,
+    CostBooked,
+    GuardCheck,
+    OutputProposed,
+    OwnerClaimed,
+    Payload,
+    Question,
+    Record,
+    RolledBack,
+    RunAdmitted,
+    RunFinished,
+    RunParked,
+    RunReopened,
+    RunResumed,
+    StepCommitted,
+    SuspectCleared,
+    TaskRecord,
+    Wait,
+    decode_record,
+)
+from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
+from agentraft_ray.errors import LogCorrupted
+from agentraft_ray.taxonomy import FREE, Cost, FailureCause
+
+__all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "digest_of_task", "fold"]
+
+
+FAILURE_HINTS = {
+    FailureCause.RAISED.value: "The last attempt stopped with an error before it returned anything.",
+    FailureCause.TIMED_OUT.value: "The last attempt took too long and was stopped. Do less, or do it faster.",
+    FailureCause.NOT_ENCODABLE.value: "The last attempt returned something that is not plain data. Return text, numbers, lists and maps.",
+    FailureCause.TOO_LARGE.value: "The last attempt returned too much data. Return less.",
+    FailureCause.NO_MAJORITY.value: "The samples of the last attempt did not agree. Be more precise.",
+}
+"""The hint after an attempt that ended without an output, by `FailureCause`."""
+
+
+T = TypeVar("T")
+
+_COMMITTED = 1
+_DIGEST = struct.Struct("32s")  # slices of a bytearray take over twice as long
+REOPENED = (Wait("drained"),)
+"""What a run waits for that is to be tried again: a new owner."""
+_Origin = tuple[tuple[int, ...], bytes, bytes, bytes]
+_MEMOS = frozenset({"plan", "_hashed", "_made_from"})  # what follows from the rest
+
+_GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
+
+_FRESH = StepHistory()
+_NOTHING: frozenset[Any] = frozenset()  # what most runs have of most things; a set of their own would take 232 bytes
+
+
+def _grown(known: Set[T], item: T) -> set[T]:
+    """`known` with one more item: the same set, unless it is the shared empty one."""
+    grown = known if isinstance(known, set) else set(known)
+    grown.add(item)
+    return grown
+
+
+def digest_of_task(task: TaskRecord) -> bytes:
+    """SHA-256 of a task's goal and inputs. Verdicts are bound to it, and a store recognizes a repeated submission by it."""
+    return digest_of_parts(task.goal.encode(), task.inputs)
+
+
+class Effect(NamedTuple):
+    """An effect or child run: the position of its latest record, whether it has a result, whether that is an error, and its step."""
+
+    position: int
+    is_over: bool
+    has_failed: bool
+    step: int
+    is_child: bool
+
+
+class RunState:
+    """One run, according to its log. Read freely; change only through `apply`."""
+
+    __slots__ = (
+        "_digests",
+        "_hashed",
+        "_made_from",
+        "_positions",
+        "_status",
+        "accusations",
+        "admitted_at",
+        "approved",
+        "approved_to_run",
+        "attempts_started",
+        "blocked",
+        "blocks",
+        "booked",
+        "charged",
+        "children",
+        "claims",
+        "cleared",
+        "commands",
+        "committed",
+        "committed_traces",
+        "cost",
+        "effects",
+        "finished",
+        "forked_from",
+        "former_verifiers",
+        "has_answered",
+        "has_generated",
+        "head",
+        "histories",
+        "index",
+        "journals",
+        "keys_of",
+        "parked",
+        "parked_at",
+        "paused_s",
+        "plan",
+        "proposed",
+        "questions",
+        "ready",
+        "rejected_count",
+        "reservations",
+        "resumed_at",
+        "rollbacks",
+        "run_id",
+        "step_effects",
+        "task",
+        "task_digest",
+        "token",
+        "trace",
+        "traced_epochs",
+        "waits_since",
+    )
+
+    def __init__(self, run_id: str) -> None:
+        self.run_id = run_id
+        self._made_from: dict[int, _Origin] = {}  # of ready steps, so that it is found and hashed once
+        self._hashed: Payload | None = None  # made here from its bytes just now, so that they are hashed once
+        self.index = 0
+        self.head = GENESIS
+        self.token: OwnerToken = NO_OWNER
+        self.plan: Plan
+        self.task: TaskRecord
+        self.admitted_at = 0.0
+        self.forked_from: tuple[str, int] | None = None
+        self.former_verifiers: tuple[str, ...] = ()
+        self.keys_of = ""
+        self.committed = 0
+        self.ready: set[int] = set()
+        self.histories: dict[int, StepHistory] = {}
+        self.accusations: dict[int, tuple[int, int]] = {}  # accuser -> (suspect, position of its commit)
+        self.cleared: Set[tuple[int, int, int]] = _NOTHING  # (accuser, its lineage, position of the suspect's commit)
+        self.proposed: dict[int, OutputProposed] = {}
+        self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
+        self.approved_to_run: Set[tuple[int, int]] = _NOTHING  # (step, lineage) whose running was approved
+        self.commands: Set[str] = _NOTHING
+        self.children: dict[str, Cost] = {}  # runs whose result no step has got yet, and what they had cost when last seen
+        self.reservations: dict[tuple[int, int, int], Cost] = {}  # (step, attempt, sample) of this epoch
+        self.journals: dict[int, Journal] = {}  # of uncommitted steps
+        self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
+        self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
+        self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}  # step -> the latest entry of each effect that it has started
+        self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
+        self.blocked: tuple[int, ...] = ()  # the positions of all blocked and refused calls, including those of shadow mode
+        # step -> one entry per call that counts toward its limit: the id of the guard's question that a human refused, or else b""
+        self.blocks: dict[int, tuple[bytes, ...]] = {}
+        self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
+        self.attempts_started = 0
+        self.cost = FREE
+        self.charged = FREE
+        self.rollbacks = 0
+        self.rejected_count = 0
+        self.claims = 0
+        self.parked: tuple[Wait, ...] | None = None
+        self.parked_at = 0.0
+        self.paused_s = 0.0
+        self.resumed_at = 0.0  # when the owner of the parked run resumed it, 0 once that has led to progress
+        self.has_generated = False  # a step has made a model call
+        self.has_answered = False  # the service that it waited for last is known to work
+        self.waits_since = 0.0  # of a parked run: when it began to wait, over all tries since
+        self.finished: RunFinished | None = None
+        self.trace = ""
+        self.traced_epochs = ("", "")  # the trace contexts of the previous epoch and of the current one
+
+    # --- questions ---------------------------------------------------------------------------------------------------------
+
+    def is_committed(self, step: int) -> bool:
+        return self._status[step] == _COMMITTED
+
+    def position(self, step: int) -> int:
+        """Log position of the step's present commit; only for committed steps."""
+        return self._positions[step]
+
+    def output_digest(self, step: int) -> bytes:
+        """Digest of the step's committed output; only for committed steps."""
+        found: bytes = _DIGEST.unpack_from(self._digests, 32 * step)[0]
+        return found
+
+    def history(self, step: int) -> StepHistory:
+        """The step's history; read-only, a shared empty one where nothing happened yet."""
+        return self.histories.get(step, _FRESH)
+
+    def made_from(self, step: int) -> _Origin:
+        """What a verdict about the step's output must be bound to: the log positions of its parents' present commits, and the
+        digests of its inputs (the task and its parents' outputs), of its goal, and of the policy that it is judged under."""
+        known = self._made_from.get(step)
+        if known is None:
+            parents = self.plan.parents(step)
+            inputs = digest_of_parts(self.task_digest, *map(self.output_digest, parents))
+            known = (tuple(map(self.position, parents)), inputs, *self.plan.standards[step % self.plan.width])
+            if step in self.ready:
+                self._made_from[step] = known
+        return known
+
+    @property
+    def may_have_actions(self) -> bool:
+        """Whether the run has started an effect or a child run, or a call was blocked."""
+        return bool(self.effects or self.children or self.blocked)
+
+    def trace_of(self, step: int, sample: int | None = 0) -> Trace:
+        """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
+        if self._status[step]:
+            return self.committed_traces.get(step, EMPTY_TRACE)
+        journal, effects = self.journals.get(step), self.step_effects.get(step)
+        if journal is None and effects is None:
+            return EMPTY_TRACE
+        return select(() if journal is None else journal.trace_entries(), () if effects is None else effects.values(), sample)
+
+    def rejected_before(self, step: int, output: bytes, sample: int = 0) -> tuple[AttemptRejected | RolledBack, ...]:
+        """Return the records that rejected this output of the step for the same inputs and the same evidence in its trace."""
+        history = self.histories.get(step)
+        if history is None or not history.rejected:
+            return ()
+        inputs, evidence = self.inputs_digest(step), self.trace_of(step, sample).evidence
+        return history.rejected.get((inputs, output, evidence), ()) + history.rejected.get((inputs, output, None), ())
+
+    def inputs_digest(self, step: int) -> bytes:
+        """Digest of all that the step's output may depend on: the task and its parents' present outputs."""
+        return self.made_from(step)[1]
+
+    def payload_of(self, data: bytes) -> Payload:
+        """An output's payload; the next record need not hash its bytes again if it has this very object, which is immutable."""
+        self._hashed = payload = Payload(digest(data), len(data), data)
+        return payload
+
+    def exhausted(self, step: int) -> bool:
+        """Whether the step may not be tried again in this lineage."""
+        history = self.histories.get(step)
+        if history is None:
+            return False
+        spec = self.plan.step(step)
+        if history.final:
+            return True
+        if spec.max_errors is None:
+            return history.rejections + history.errors > spec.max_retries
+        return history.rejections > spec.max_retries or history.errors > spec.max_errors
+
+    def to_begin_anew(self) -> tuple[int, ...]:
+        """The steps that have to start again when a failed run is tried again."""
+        has_people = self.plan.policies.on_undecided == "ask"
+        undecided = {step for step, one in self.proposed.items() if one.certificate is not None and not one.certificate.passed}
+        return tuple(step for step in sorted(self.ready) if self.exhausted(step) or (step in undecided and not has_people))
+
+    def elapsed_s(self, now: float) -> float:
+        """Seconds since admission, less the time in which the run was parked."""
+        until = self.parked_at if self.parked is not None else now
+        return until - self.admitted_at - self.paused_s
+
+    def priced(self, cost: Cost, reserved: Cost) -> Cost:
+        """`cost` as a budget counts it: an unknown price is at most what was `reserved` for it. Once that is empty, it is charged already;
+        if the budget reserves no money at all, the price stays unknown."""
+        budget = self.plan.policies.budget
+        if cost.usd is not None or not (reserved.usd or (budget is not None and budget.reserved.usd)):
+            return cost
+        return Cost(cost.tokens, max(reserved.usd or 0.0, cost.known_usd), cost.seconds)
+
+    def dependents(self, suspect: int) -> tuple[tuple[int, int], ...]:
+        """(step, position) of the suspect and its committed dependents: what a rollback to before it removes."""
+        removed_steps = [suspect, *(step for step in self.plan.descendants(suspect) if self._status[step])]
+        return tuple((step, self._positions[step]) for step in sorted(removed_steps))
+
+    # --- the fold ----------------------------------------------------------------------------------------------------------
+
+    def apply(self, record: Record, stored: bytes) -> None:
+        """Fold one more record in. Raises LogCorrupted if it cannot be at this place of this log."""
+        kind = type(record)
+        if not self.index and kind is not RunAdmitted:
+            self._refuse("a log starts with the admission of its run")
+        if self.finished is not None and kind is not RunReopened:
+            self._refuse("nothing follows the end of a run")
+        try:
+            _APPLY[kind](self, record)
+        except (LookupError, ArithmeticError, ValueError) as error:  # a step that does not exist, a digest that is none ...
+            self._refuse(f"{type(error).__name__}: {error}")
+        self.head = chain(self.head, stored)
+        self.index += 1
+
+    def _refuse(self, why: str) -> None:
+        raise LogCorrupted(
+            f"run {self.run_id}: record {self.index} does not fit its log: {why}; audit the log before resuming it",
+            run_id=self.run_id,
+            index=self.index,
+        )
+
+    def _admitted(self, record: RunAdmitted) -> None:
+        if self.index or record.run != self.run_id:
+            self._refuse(f"it admits run {record.run}")
+        if record.fingerprint != fingerprint_of(record.plan):
+            self._refuse("the fingerprint is not that of the plan")
+        self.plan = plan_of(record.plan)
+        self.task = record.task
+        self.task_digest = digest_of_task(record.task)
+        self.admitted_at = record.at
+        self.forked_from = record.forked_from
+        self.former_verifiers = record.former_verifiers
+        self.keys_of = record.keys_of
+        self.trace = record.trace
+        size = self.plan.size
+        self._status = bytearray(size)
+        self._positions = array("Q", bytes(8 * size))
+        self._digests = bytearray(32 * size)
+        self.ready = set(self.plan.roots)
+
+    def _claimed(self, record: OwnerClaimed) -> None:
+        self.token = OwnerToken(record.epoch, record.owner)
+        self.traced_epochs = (self.traced_epochs[1], record.trace)
+        if self.forked_from is not None and self.index == self.forked_from[1]:
+            self.claims = 0  # by the process that forked it; it has had no owner yet
+        else:
+            self.claims = 1 if self.parked is not None else self.claims + 1
+        self._unpark(record.at)
+        self.resumed_at = 0.0
+        self.reservations.clear()
+
+    def _started(self, record: AttemptStarted) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        self.reservations[record.step, record.attempt, record.sample] = record.reserved
+        self.attempts_started += 1
+        self.charged = self.charged + record.reserved
+
+    def _proposed(self, record: OutputProposed) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        self._check_payload(record.output, record.output.digest)
+        if record.inputs != self.inputs_digest(record.step):
+            self._refuse("the proposed output was made from other inputs")
+        if record.certificate is not None:
+            self._check_subject(record.certificate, record.output.digest)
+        self._settle(record.step, record.attempt, record.cost)
+        self.proposed[record.step] = record
+        self._progress(record.at)
+
+    def _committed(self, record: StepCommitted) -> None:
+        certificate, output, plan, status = record.certificate, record.output, self.plan, self._status
+        step = certificate.step
+        self._check_subject(certificate, output.digest)
+        self._check_payload(output, certificate.output)
+        self._check_approval(certificate, plan.step(step))
+        self._settle(step, certificate.attempt, record.cost)
+        if (trace := self.trace_of(step, certificate.sample)).positions:
+            self.committed_traces[step] = trace
+        self._forget_attempts(step)
+        status[step] = _COMMITTED
+        self._positions[step] = self.index
+        _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
+        self.committed += 1
+        self.ready.discard(step)
+        del self._made_from[step]
+        for child in plan.children(step):
+            if not status[child] and all(map(status.__getitem__, plan.parents(child))):
+                self.ready.add(child)
+        self._progress(record.at)
+
+    def _forget_attempts(self, step: int) -> None:
+        """What a committed step no longer needs: its inner calls, its questions, and the long texts about its failures."""
+        self.journals.pop(step, None)
+        self.blocks.pop(step, None)
+        self.questions.pop(step, None)
+        history = self.histories.get(step)
+        if history is not None:
+            history.traceback, history.evidence = "", ()
+
+    def _rejected(self, record: AttemptRejected) -> None:
+        certificate = record.certificate
+        step = certificate.step
+        self._check_subject(certificate, certificate.output)
+        if certificate.kind != "reject":
+            self._refuse("a rejection needs a rejecting verdict")
+        self._settle(step, certificate.attempt, record.cost)
+        history = self.histories.setdefault(step, StepHistory())
+        history.add_rejection(record, self.trace_of(step, certificate.sample))
+        self._rewind_journal(step)
+        history.feedback, history.cause = (certificate.attempt, record.hint) if record.hint else None, ""
+        history.rejections += not record.is_free
+        if record.is_free:
+            history.free_since = history.free_since or record.at
+        history.outage = None
+        history.attempt += 1
+        history.made += 1
+        history.hint, history.message, history.error_type = record.hint, record.reasoning, certificate.error_type
+        history.failed_at, history.judge = record.at, certificate.verifier
+        history.evidence, history.traceback = record.evidence, ""
+        self._accuse(step, record.blame)
+        if self.plan.policies.rollback_on_failure and (step in self.accusations or not self.exhausted(step)):
+            self.rejected_count += 1
+        self._progress(record.at)
+
+    def _accuse(self, accuser: int, blame: int = -1) -> None:
+        suspect = self.suspect_of(accuser, blame)
+        if suspect is not None:
+            self.accusations[accuser] = (suspect, self._positions[suspect])
+
+    def suspect_of(self, accuser: int, blame: int, *, insists: bool = False) -> int | None:
+        """The committed step that is to be judged again when the accuser fails and blames the step at `blame` (-1: none). One that
+        `insists` on what was rejected is as good as out of retries."""
+        policies = self.plan.policies
+        if not policies.rollback_on_failure or not policies.max_rollback_depth:
+            return None
+        if self.rollbacks + len(self.accusations) >= policies.max_rollbacks:
+            return None
+        suspects = [blame] if 0 <= blame < self.plan.size else []
+        if not suspects and policies.rollback_on_exhaustion and (insists or self.exhausted(accuser)):
+            suspects = sorted(self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True)
+        lineage = self.history(accuser).lineage
+        for suspect in suspects:
+            depth = self.plan.depth_to(accuser, suspect)
+            if depth is None or depth > policies.max_rollback_depth or not self._status[suspect]:
+                continue
+            if (accuser, lineage, self._positions[suspect]) not in self.cleared:
+                return suspect
+        return None
+
+    def _failed(self, record: AttemptFailed) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        if record.cause in _GIVEN_UP:
+            self._keep_reserved(record.step, record.attempt)
+        self._settle(record.step, record.attempt, record.cost)
+        self.questions.pop(record.step, None)
+        history = self.histories.setdefault(record.step, StepHistory())
+        history.errors += 1
+        history.attempt += 1
+        history.made += 1
+        history.final = record.final
+        history.outage = record.outage
+        history.cause = record.cause
+        # An outage is not the step's fault. With a journal, a new hint would change the arguments of calls that are to be replayed.
+        if record.outage is None and not self.journals.get(record.step):
+            history.hint = FAILURE_HINTS.get(record.cause)
+        history.message, history.error_type, history.failed_at = record.message, "", record.at
+        history.evidence, history.traceback = (), record.traceback
+        self._accuse(record.step)
+        self._progress(record.at)
+
+    def _called(self, record: CallRecorded) -> None:
+        is_effect = record.kind in ("effect", "run")
+        is_late_result = is_effect and record.stage in EFFECT_END_STAGES and not record.is_delivered
+        if not self._is_copied() and not is_late_result:
+            self._check_attempt(record.step, record.lineage, record.attempt)
+        for payload in record.payloads:
+            self._check_payload(payload, payload.digest)
+        if record.check is not None:
+            self._checked(record, record.check)
+        entry = entry_of(record, self.index)
+        self.has_generated |= record.is_generated
+        if is_effect and record.stage not in ("reused", "waived"):
+            self._effect_called(record, entry)
+        elif record.question is not None:
+            self.questions.setdefault(record.step, {})[record.id] = record.question
+        elif record.kind == "question":  # a cancelled question needs no answer
+            self.questions.get(record.step, {}).pop(record.id, None)
+        if record.step in self.ready and (record.path or record.stage == "waived"):
+            self._journal(record.step).add(record, self.index, entry)
+        if record.cost != FREE:
+            self.booked[record.step] = self.booked.get(record.step, FREE) + record.cost
+            self._book_part(record.step, record.attempt, record.cost)
+        self._progress(record.at)
+
+    def _checked(self, record: CallRecorded, check: GuardCheck) -> None:
+        if record.kind == "effect" and not check.allows(record.arguments):
+            self._refuse(f"the effect {check.tool!r} started without a passing verdict on its arguments from each rule of its guard")
+        if check.is_new_block:
+            self.blocked += (self.index,)
+            if check.is_blocked:
+                self.blocks[record.step] = (*self.blocks.get(record.step, ()), check.objections[0].question)
+
+    def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
+        known = self.effects.get(record.id)
+        if known is not None and known.is_over and not (known.has_failed and (record.stage == "began" or self._is_copied())):
+            self._refuse(f"the effect {record.name!r} has already happened")
+        if known is None and record.stage != "began" and not self._is_copied():
+            self._refuse(f"the effect {record.name!r} has not begun")
+        if record.kind == "run" and not self._is_copied():  # a fork has not started them
+            if record.stage == "ended":
+                self.children.pop(record.name, None)
+            elif record.stage == "void" or record.name not in self.children:
+                self.children[record.name] = record.used
+        if record.stage == "void" or entry is None:
+            self.step_effects.get(record.step, {}).pop(record.id, None)
+        else:
+            self.step_effects.setdefault(record.step, {})[record.id] = entry
+        if record.stage == "void":
+            self.effects.pop(record.id, None)
+        else:
+            is_over = record.stage == "ended"
+            self.effects[record.id] = Effect(self.index, is_over, is_over and record.error is not None, record.step, record.kind == "run")
+
+    def _forgotten(self, record: CallsForgotten) -> None:
+        self._journal(record.step).forget(record.paths, self.index)
+        if record.rewinds:
+            self._rewind_journal(record.step)
+
+    def _journal(self, step: int) -> Journal:
+        journal = self.journals.get(step)
+        if journal is None:
+            journal = self.journals[step] = Journal()
+        return journal
+
+    def _rewind_journal(self, step: int) -> None:
+        self.questions.pop(step, None)
+        if step in self.journals:
+            self.journals[step].rewind(self.index)
+
+    def _rolled_back(self, record: RolledBack) -> None:
+        suspect = record.suspect
+        if not 0 <= suspect < self.plan.size or not self._status[suspect]:
+            self._refuse("it rolls back a step that is not committed")
+        if self.accusations.get(record.accuser) != (suspect, self._positions[suspect]):
+            self._refuse("it rolls back a step that was not accused")
+        if record.removed != self.dependents(suspect):
+            self._refuse("a rollback removes the suspect with all its dependents and nothing else")
+        certificate = record.certificate
+        if certificate.kind != "reject" or certificate.step != suspect:
+            self._refuse("the suspect was not judged bad")
+        self._check_binding(certificate, self.output_digest(suspect))
+        if self.rollbacks >= self.plan.policies.max_rollbacks:
+            self._refuse("the run has used up its rollbacks")
+        self._book(record.cost)
+        self.rollbacks += 1
+        cone = [suspect]
+        for step in self.plan.descendants(suspect):
+            if self._status[step] or step in self.ready:
+                cone.append(step)
+            elif self.plan.is_chain:
+                break
+        history = self.histories.setdefault(suspect, StepHistory())
+        history.add_rejection(record, self.trace_of(suspect))
+        history.judge, history.error_type = certificate.verifier, certificate.error_type
+        for step in cone:
+            history = self.histories.setdefault(step, StepHistory())
+            history.start_lineage(record.hint if step == suspect else None)
+            history.made += self._status[step]
+            self.committed -= self._status[step]
+            self._status[step] = 0
+            self.ready.discard(step)
+            self.committed_traces.pop(step, None)
+            for forgotten in (self.accusations, self.proposed, self.approved, self.journals, self.questions, self.booked, self.blocks):
+                forgotten.pop(step, None)
+        self._made_from.clear()
+        gone = set(cone)
+        for reserved in [one for one in self.reservations if one[0] in gone]:
+            del self.reservations[reserved]
+        self.ready.add(suspect)
+        self._progress(record.at)
+
+    def _cleared(self, record: SuspectCleared) -> None:
+        if self.accusations.get(record.accuser) != (record.suspect, record.position):
+            self._refuse("it clears a step that was not accused")
+        if record.certificate.step != record.suspect or record.certificate.kind == "reject":
+            self._refuse("the suspect was not confirmed")
+        self._check_binding(record.certificate, self.output_digest(record.suspect))
+        del self.accusations[record.accuser]
+        self.cleared = _grown(self.cleared, (record.accuser, self.history(record.accuser).lineage, record.position))
+        self._book(record.cost)
+        self._progress(record.at)
+
+    def _command(self, record: CommandTaken) -> None:
+        if record.applied and record.id in self.commands:
+            self._refuse(f"command {record.id} was taken before")
+        self.commands = _grown(self.commands, record.id)
+        if record.applied and record.kind == "answer":
+            if self.questions.get(record.step, {}).pop(record.output, None) is None:
+                self._refuse("it answers a question that was not asked")
+            self._journal(record.step).answers[record.output] = record.note
+        if record.applied and record.kind == "approve":
+            if record.output:
+                self.approved[record.step] = (record.lineage, record.output)
+            else:
+                self.approved_to_run = _grown(self.approved_to_run, (record.step, record.lineage))
+        if record.applied:  # what has no effect neither wakes a parked run nor clears it of being poisoned
+            self._progress(record.at)
+
+    def _parked(self, record: RunParked) -> None:
+        if self.parked is None:  # what it waits for may change while it waits
+            if record.since and self.resumed_at:  # it has only tried in vain
+                self.paused_s += max(0.0, record.at - self.resumed_at)
+            self.parked_at, self.waits_since, self.resumed_at = record.at, record.since or record.at, 0.0
+        self.parked = record.waits
+        self.has_answered = self.has_answered or record.has_answered
+
+    def _resumed(self, record: RunResumed) -> None:
+        self._unpark(record.at)
+        self.resumed_at = record.at
+
+    def _finished(self, record: RunFinished) -> None:
+        if record.outcome == "succeeded" and self.committed != self.plan.size:
+            self._refuse("a run succeeds only when every step is committed")
+        self._unpark(record.at)
+        self._book(record.late)
+        self.finished = record
+
+    def _reopened(self, record: RunReopened) -> None:
+        finished, self.finished = self.finished, None
+        if finished is None or finished.outcome == "succeeded":
+            self._refuse("only a run that has failed is tried again")
+        else:  # it has no owner yet, and the time since its end does not count
+            self.parked, self.parked_at = REOPENED, finished.at
+        self.token = OwnerToken(record.epoch, record.owner)
+        self.reservations.clear()
+        if record.budget is not None:
+            self.plan = self.plan.within(record.budget)
+        for name, effect in self.effects.items():
+            if effect.has_failed:  # whether it happened all the same, a person has to say before it is tried again
+                self.effects[name] = effect._replace(is_over=False)
+        if record.is_fresh:
+            self.journals.clear()
+            self.questions.clear()
+        for step in record.steps:
+            if step not in self.ready:
+                self._refuse(f"step {step} is not ready to run")
+            history = self.histories.setdefault(step, StepHistory())
+            history.start_anew()
+            self.blocks.pop(step, None)
+            self._rewind_journal(step)
+            self.approved.pop(step, None)
+            if self.proposed.pop(step, None) is not None:  # that attempt is over
+                history.attempt += 1
+
+    def _booked(self, record: CostBooked) -> None:
+        self._book(record.cost)
+        for key in record.given_up:
+            self.reservations.pop(key, None)
+        for key in record.unmade:
+            self.charged = self.charged.less(self.reservations.pop(key, FREE))
+        self.attempts_started -= len(record.unmade)
+
+    # --- what several records share ----------------------------------------------------------------------------------------
+
+    def _progress(self, at: float) -> None:
+        self.claims = 0
+        self.resumed_at = 0.0
+        self._hashed = None
+        self._unpark(at)
+
+    def _unpark(self, at: float) -> None:
+        if self.parked is not None:
+            # A fork's prefix is older than its admission; none of that time counts.
+            self.paused_s += max(0.0, at - max(self.parked_at, self.admitted_at))
+            self.parked = None
+
+    def _keep_reserved(self, step: int, attempt: int) -> None:
+        """The cost of an abandoned call is unknown: its reservation stays charged."""
+        for key in [key for key in self.reservations if key[:2] == (step, attempt)]:
+            del self.reservations[key]
+
+    def _settle(self, step: int, attempt: int, cost: Cost) -> None:
+        """Book what an attempt cost, less what its calls and its proposal booked, and give its reservations of this epoch back.
+
+        Reservations of lost epochs stay charged.
+        """
+        if self.booked:
+            cost = cost.less(self.booked.pop(step, FREE))
+        if step in self.proposed:
+            booked = self.proposed.pop(step).cost
+            cost = cost.less(booked)
+            # The reservation was released with the proposal. A price that became unknown since is charged again, as is every further call
+            # that used tokens: a verifier may be asked repeatedly.
+            if booked.usd is not None or cost.tokens > 0:
+                self._book(cost)
+                return
+        if self.charged is self.cost and not self.reservations:  # nothing was ever reserved: one sum serves as both
+            self.charged = self.cost = self.cost + cost
+            return
+        self.cost = self.cost + cost
+        reserved = sum([self.reservations.pop(key) for key in list(self.reservations) if key[:2] == (step, attempt)], FREE)
+        self.charged = self.charged + self.priced(cost, reserved).less(reserved)
+
+    def _book_part(self, step: int, attempt: int, cost: Cost) -> None:
+        """Book what a running attempt has used so far, out of its reservation."""
+        key = next((one for one in self.reservations if one[:2] == (step, attempt)), None)
+        if key is None:
+            self._book(cost)
+            return
+        reserved = self.reservations[key]
+        priced = self.priced(cost, reserved)
+        used = Cost(
+            min(priced.tokens, reserved.tokens),
+            min(priced.usd_at_least, reserved.usd_at_least),
+            min(priced.seconds, reserved.seconds),
+        )
+        self.reservations[key] = reserved.less(used)
+        self.cost = self.cost + cost
+        self.charged = self.charged + priced.less(used)
+
+    def _book(self, cost: Cost) -> None:
+        is_all = self.charged is self.cost
+        self.cost = self.cost + cost
+        budget = self.plan.policies.budget
+        if cost.usd is None and budget is not None:  # as for attempts: at most the reservation for one
+            self.charged = self.charged + self.priced(cost, budget.reserved)
+            return
+        self.charged = self.cost if is_all else self.charged + cost
+
+    def _check_attempt(self, step: int, lineage: int, attempt: int) -> None:
+        if step not in self.ready:
+            self._refuse(f"step {step} is not ready to run")
+        self._check_number(step, lineage, attempt)
+
+    def _check_number(self, step: int, lineage: int, attempt: int) -> None:
+        history = self.histories.get(step, _FRESH)
+        if history.lineage != lineage or history.attempt != attempt:
+            self._refuse(f"step {step}: lineage {lineage} attempt {attempt} is closed; {history.lineage}/{history.attempt} is the open one")
+
+    def _check_subject(self, certificate: Certificate, output: bytes) -> None:
+        """The certificate is about this output of the attempt that is open now."""
+        if certificate.step not in self.ready:
+            self._refuse(f"step {certificate.step} is not ready to run")
+        self._check_binding(certificate, output)
+
+    def _check_binding(self, certificate: Certificate, output: bytes) -> None:
+        """The certificate is about this output of the step's present attempt, made from its parents' present commits."""
+        step = certificate.step
+        self._check_number(step, certificate.lineage, certificate.attempt)
+        if certificate.run != self.run_id and not self._is_copied() and not self._is_proposed(certificate):
+            self._refuse(f"the verdict is about run {certificate.run}")
+        if certificate.output != output:
+            self._refuse("the verdict is about another output")
+        parents, inputs, goal, policy = self.made_from(step)
+        if certificate.parents != parents or certificate.inputs != inputs:
+            self._refuse("the verdict was made on other inputs than the parents' present commits")
+        if certificate.goal != goal or (certificate.policy != policy and not self._was_judged_before(certificate)):
+            self._refuse("the verdict was made for another goal or under another policy")
+        # An effect can finish while its step's output waits for approval, and a fork can omit calls.
+        is_current = certificate.trace == self.trace_of(step, certificate.sample).digest
+        if not is_current and not self._is_proposed(certificate) and not self._is_copied():
+            self._refuse("the verdict is about other calls than those in the log")
+
+    def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
+        """A person has approved what the verdict does not pass, and what the step needs approval for."""
+        step = certificate.step
+        approved = self.approved.get(step) == (certificate.lineage, certificate.output)
+        if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
+            self._refuse(f"step {self.plan.name(step)!r} is committed on a verdict that does not pass")
+        if (spec.asks_a_person(certificate.approval) and not approved) or (
+            spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
+        ):
+            self._refuse(f"step {self.plan.name(step)!r} is committed without the approval it needs")
+
+    def _is_copied(self) -> bool:
+        """Whether the next record is one of a fork's prefix, which names the run that it was made in."""
+        return self.forked_from is not None and self.index < self.forked_from[1]
+
+    def _was_judged_before(self, certificate: Certificate) -> bool:
+        """Whether a fork has taken the verdict over from its origin, where the pipeline had another verifier."""
+        former = [self.plan.judged_by(certificate.step, verifier) for verifier in self.former_verifiers]
+        return certificate.policy in former and (self._is_copied() or self._is_proposed(certificate))
+
+    def _is_proposed(self, certificate: Certificate) -> bool:
+        """Whether the verdict is in the log beside an output that waits for approval; a fork may have copied both."""
+        proposal = self.proposed.get(certificate.step)
+        return proposal is not None and proposal.certificate == certificate
+
+    def _check_payload(self, payload: Payload, expected: bytes) -> None:
+        if payload is not self._hashed and payload.data is not None and digest(payload.data) != payload.digest:
+            self._refuse("the output's bytes do not match their digest")
+        if payload.digest != expected:
+            self._refuse("the output's bytes do not match their digest")
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, RunState) and all(
+            getattr(self, name, None) == getattr(other, name, None) for name in self.__slots__ if name not in _MEMOS
+        )
+
+    __hash__ = None  # type: ignore[assignment]
+
+
+_APPLY: dict[type, Callable[[RunState, Any], None]] = {
+    RunAdmitted: RunState._admitted,
+    OwnerClaimed: RunState._claimed,
+    AttemptStarted: RunState._started,
+    OutputProposed: RunState._proposed,
+    StepCommitted: RunState._committed,
+    AttemptRejected: RunState._rejected,
+    AttemptFailed: RunState._failed,
+    CallRecorded: RunState._called,
+    CallsForgotten: RunState._forgotten,
+    RolledBack: RunState._rolled_back,
+    SuspectCleared: RunState._cleared,
+    CommandTaken: RunState._command,
+    RunParked: RunState._parked,
+    RunResumed: RunState._resumed,
+    CostBooked: RunState._booked,
+    RunFinished: RunState._finished,
+    RunReopened: RunState._reopened,
+}
+
+
+def fold(run_id: str, records: Iterable[tuple[Record, bytes]] | Iterable[bytes]) -> RunState:
+    """The state that a log leads to. `records` are stored bytes, or (record, stored bytes) if the host has decrypted them."""
+    state = RunState(run_id)
+    for item in records:
+        record, stored = (decode_record(item), item) if isinstance(item, bytes) else item
+        state.apply(record, stored)
+    return state

@@ -1,0 +1,74 @@
+"""The transition table: which rule handles an event or a timeout in each phase of an attempt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from agentraft_ray._protocol import budget, calls, commands, dispatch, verification
+from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.messages import (
+    PermitDenied,
+    PermitGranted,
+    StepAsked,
+    StepCalled,
+    StepRaised,
+    StepReturned,
+    VerdictReturned,
+    WorkerLost,
+)
+from agentraft_ray._protocol.run import Run
+from agentraft_ray.taxonomy import FailureCause
+
+__all__ = ["TRANSITIONS", "is_over_time", "time_out"]
+
+
+TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
+    (Phase.PERMIT, PermitGranted): dispatch.permit_granted,
+    (Phase.PERMIT, PermitDenied): dispatch.permit_denied,
+    (Phase.PROBE, PermitGranted): dispatch.probe_granted,
+    (Phase.PROBE, PermitDenied): dispatch.probe_denied,
+    (Phase.RUNNING, StepReturned): dispatch.returned,
+    (Phase.RUNNING, StepRaised): dispatch.raised,
+    (Phase.RUNNING, StepCalled): calls.called,
+    (Phase.RUNNING, StepAsked): dispatch.asked,
+    (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
+    (Phase.JUDGING, VerdictReturned): verification.judged,
+    (Phase.RECHECK, VerdictReturned): verification.rechecked,
+}
+"""An event that is not listed is a late reply and changes nothing. A lost verifier answers with a fault verdict."""
+
+
+def is_over_time(run: Run) -> bool:
+    """End a run that has used up its budget of seconds. A parked run uses none."""
+    limits = run.policies.budget
+    limit_s = None if limits is None or run.state.parked is not None else limits.seconds
+    if limit_s is None or run.state.elapsed_s(run.now) < limit_s:
+        return False
+    budget.fail(run, min(run.attempts or run.state.ready), "seconds", limit_s)
+    return True
+
+
+def time_out(run: Run, attempt: Attempt) -> None:
+    """The time has come that the attempt waited for."""
+    attempt.due = None
+    match attempt.phase:
+        case Phase.BACKOFF | Phase.BREAKER:
+            dispatch.ask_permit(run, attempt)
+        case Phase.AWAY:
+            dispatch.try_service(run, attempt)
+        case Phase.ANSWER:
+            commands.end_wait(run, attempt)
+        case Phase.FAULTED | Phase.BLOCKED:
+            if attempt.step in run.state.accusations:
+                verification.recheck(run, attempt)
+            else:
+                verification.judge_again(run, attempt)
+        case Phase.RUNNING:
+            message = f"it did not return within {attempt.spec.timeout_s} s"
+            dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
+        case Phase.JUDGING | Phase.RECHECK:
+            run.abandon_calls(attempt)
+            verification.verifier_failed(run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s")
+        case _:
+            pass

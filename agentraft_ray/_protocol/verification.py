@@ -1,0 +1,377 @@
+"""The rules from an output to its commit: verdicts, rejections, verifier faults, approvals and rollbacks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from agentraft_ray._protocol import budget, outage
+from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.messages import (
+    VerdictReturned,
+    Verify,
+)
+from agentraft_ray._protocol.records import (
+    HUMAN,
+    AttemptRejected,
+    Certificate,
+    OutputProposed,
+    Remarks,
+    RolledBack,
+    StepCommitted,
+    SuspectCleared,
+    Wait,
+    verdict_in,
+)
+from agentraft_ray._protocol.run import Run
+from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
+from agentraft_ray.taxonomy import APPROVAL_NEEDED, FREE, Advice, VerdictKind, VerificationResult, VerifierFault
+
+__all__ = ["commit", "judge", "judge_again", "judged", "recheck", "rechecked", "reject", "resume", "verifier_failed"]
+
+
+_MEMORY = "memory"  # the verifier of what is rejected unseen
+_DETAIL_CHARS_MAX = 500
+# Runs that wait for the same verifier do not all come back in one moment.
+_SPREAD_SHARE = 0.1
+_SPREAD_S_MAX = 10.0
+
+
+def judge(run: Run, attempt: Attempt) -> None:
+    """Request a verdict. An output that was rejected before goes to a different verifier."""
+    assert attempt.payload is not None
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
+    if before and (len(before) > 1 or before[0].certificate.verifier.startswith(HUMAN)):
+        _settle_repeat(run, attempt)
+        return
+    attempt.opinion = before[0].certificate.verifier if before else ""
+    run.announce("step_verifying", attempt.step, attempt.number)
+    timeout_s = run.policies.verifier_timeout_s
+    trace = run.state.trace_of(attempt.step, attempt.sample)
+    attempt.phase, attempt.due, attempt.trace = Phase.JUDGING, run.now + timeout_s, trace.digest
+    run.command(
+        Verify(
+            run.open_call(attempt),
+            attempt.step,
+            attempt.number,
+            attempt.payload,
+            -1,
+            attempt.opinion,
+            timeout_s,
+            budget.allowance(run, attempt),
+            trace.positions,
+        )
+    )
+
+
+def judge_again(run: Run, attempt: Attempt) -> None:
+    """Judge an output that no verifier could judge before, if the budget has something left for that."""
+    short = budget.exceeded(run, starts=False)
+    if short is not None:
+        budget.fail(run, attempt.step, *short)
+    else:
+        judge(run, attempt)
+
+
+def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
+    """Continue with an output that waited in the log: for a verdict, or for a person."""
+    attempt.payload, attempt.certificate, attempt.sample = proposal.output, proposal.certificate, proposal.sample
+    attempt.cost = attempt.booked = proposal.cost
+    if proposal.certificate is None:
+        judge_again(run, attempt)
+    else:
+        _await_approval(run, attempt)
+
+
+def judged(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+    run.close_call(attempt, event.call.number)
+    result = event.result
+    if result is None:  # no other mechanism for the repeated output
+        _settle_repeat(run, attempt)
+        return
+    attempt.cost = attempt.cost + event.cost
+    match result.kind:
+        case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(run, attempt):
+            judge_again(run, attempt)
+        case VerdictKind.PASS:
+            certificate = _certify_attempt(run, attempt, result)
+            if attempt.spec.asks_a_person(certificate.approval):
+                _propose(run, attempt, certificate)
+            else:
+                commit(run, attempt, certificate)
+        case VerdictKind.REJECT if attempt.opinion:
+            _settle_repeat(run, attempt, result)
+        case VerdictKind.REJECT:
+            reject(run, attempt, result)
+        case VerdictKind.ABSTAIN:
+            _propose(run, attempt, _certify_attempt(run, attempt, result))
+        case _ if _is_unaffordable(run, attempt, result):
+            pass
+        case _:
+            verifier_failed(run, attempt, result.reasoning, result.failure)
+
+
+def _has_new_calls(run: Run, attempt: Attempt) -> bool:
+    """Return True if the verifier saw an outdated trace, because an effect has finished since the step returned."""
+    return attempt.trace != run.state.trace_of(attempt.step, attempt.sample).digest
+
+
+def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> bool:
+    """Whether the verdict would have cost more than the budget leaves. That ends the run."""
+    limit = getattr(run.policies.budget, result.short_of, None) if result.short_of else None
+    if limit is None:
+        return False
+    budget.fail(run, attempt.step, result.short_of, limit)
+    return True
+
+
+def _certify(run: Run, step: int, output: bytes, result: VerificationResult, remarks: bool = True, sample: int = 0) -> Certificate:
+    """Bind a verdict to exactly what it is about: this output of the step's open (or committed) attempt.
+
+    `remarks` = its reasons are in the certificate; the record of a rejection has its own field for them.
+    """
+    state = run.state
+    history = state.history(step)
+    parents, inputs, goal, policy = state.made_from(step)
+    assert result.kind is not None
+    return Certificate(
+        state.run_id,
+        step,
+        history.lineage,
+        history.attempt,
+        inputs,
+        parents,
+        output,
+        goal,
+        policy,
+        result.verifier,
+        result.prompt,
+        result.calibration,
+        result.kind.value,
+        result.error_type.value,
+        result.confidence,
+        result.cached,
+        None if result.cost == FREE else result.cost,
+        result.approval,
+        Remarks(result.hint or "", result.reasoning, result.evidence)
+        if remarks and (result.reasoning or result.hint or result.evidence)
+        else None,
+        state.trace_of(step, sample).digest,
+        sample,
+    )
+
+
+def _certify_attempt(run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True) -> Certificate:
+    assert attempt.payload is not None
+    return _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+
+
+def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
+    assert attempt.payload is not None
+    run.close(attempt, "success")
+    run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
+
+
+def reject(run: Run, attempt: Attempt, result: VerificationResult) -> None:
+    assert attempt.payload is not None
+    certificate = _certify_attempt(run, attempt, result, remarks=False)
+    if run.policies.keep_rejected:
+        run.keep(attempt.payload)
+    blamed = _blamed(run, result)
+    is_free = _is_free(run, attempt)
+    run.close(attempt, "failure")
+    run.persist(
+        AttemptRejected(
+            certificate,
+            result.hint or "",
+            result.reasoning,
+            tuple(result.evidence),
+            blamed,
+            attempt.cost,
+            run.now,
+            result.is_fact,
+            is_free,
+        )
+    )
+
+
+def _is_free(run: Run, attempt: Attempt) -> bool:
+    """Whether its rejection costs no retry: it has tried for all whether an open breaker may close. But there is a limit."""
+    free_since = run.state.history(attempt.step).free_since or run.now
+    return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
+
+
+def _blamed(run: Run, result: VerificationResult) -> int:
+    """The step that a verdict blames, -1 for none."""
+    blamed = run.plan.index_of(result.blame) if result.blame is not None else None
+    return -1 if blamed is None else blamed
+
+
+def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
+    """The step insists on an output that was rejected, and more retries cannot help: a person decides. Only a rejection that is a fact is
+    final, and an earlier step that it blames is judged again first.
+
+    `opinion` = the rejection by another mechanism than the first one, None if there is no other.
+    """
+    assert attempt.payload is not None
+    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
+    verdict = opinion or _repeated([one for one in before if one.certificate.verifier != _MEMORY][-1])
+    is_fact = verdict.is_fact or any(one.is_fact for one in before)
+    rejection = opinion or _from_memory(verdict, is_fact)
+    if is_fact:
+        reject(run, attempt, rejection)
+        return
+    suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), insists=True)
+    if suspect is not None:
+        reject(run, attempt, replace(rejection, blame=run.plan.name(suspect)))
+    else:
+        _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+
+
+def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
+    """The verdict in the log, for the same output again."""
+    before, remarks = record.certificate, verdict_in(record).remarks or Remarks()
+    return VerificationResult.fail(
+        ErrorType(before.error_type),
+        confidence=before.confidence,
+        hint=remarks.hint,
+        reasoning=remarks.reasoning,
+        verifier=before.verifier,
+        evidence=remarks.evidence,
+        prompt=before.prompt,
+        calibration=before.calibration,
+        cached=True,
+        is_fact=record.is_fact,
+    )
+
+
+def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResult:
+    """The rejection of an output that was rejected before, with what was said about it then: it still holds."""
+    before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
+    return VerificationResult.fail(
+        verdict.error_type,
+        hint=f"The same output was rejected before; return another one. {before}".rstrip(),
+        reasoning=f"this very output was rejected before: {verdict.reasoning}".removesuffix(": "),
+        verifier=_MEMORY,
+        evidence=verdict.evidence,
+        is_fact=is_fact,
+    )
+
+
+def verifier_failed(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None) -> None:
+    """Never a pass, never billed to the agent: ask again a few times, then keep the output and wait for a verifier.
+
+    A verifier that names a time is asked again then, and not before; one that needs a person's help is not asked again at once.
+    """
+    attempt.faults += 1
+    if run.policies.budget is not None:
+        _keep_output(run, attempt)
+    named_s = None if failure is None else failure.retry_after_s
+    if named_s is None:
+        delay_s = run.policies.verifier_retry_delay_s * 2.0 ** (attempt.faults - 1)
+        is_worth_it = failure is None or failure.kind.advice in (Advice.AGAIN, Advice.WAIT)
+    else:
+        delay_s = named_s + run.jitter(attempt) * min(_SPREAD_SHARE * named_s, _SPREAD_S_MAX)
+        is_worth_it = named_s <= run.policies.verifier_hold_s
+    if is_worth_it and attempt.faults < run.policies.max_verifier_faults:
+        attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
+        return
+    run.release(attempt, "released")
+    attempt.parked = True
+    attempt.phase = Phase.BLOCKED
+    attempt.due = outage.judge_again_at(run, attempt, failure) if named_s is None else run.now + delay_s
+    attempt.waits_for = _wait_for_verifier(run, attempt, why, failure)
+    _keep_output(run, attempt)
+
+
+def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFault | None) -> Wait:
+    """What a run waits for whose verifier has failed. While it waits for the same kind of fault, the text stays the same, whatever times
+    and counts the next faults have: else each would park the run again."""
+    name = run.plan.name(attempt.step)
+    if failure is None:
+        return Wait("verifier", f"{name}: {why}"[:_DETAIL_CHARS_MAX])
+    fault = f"{name}: {failure.source} {failure.kind.value}"[:_DETAIL_CHARS_MAX]
+    known = next((wait for wait in run.state.parked or () if wait.kind == "verifier" and wait.detail.startswith(fault)), None)
+    return known or Wait("verifier", (f"{fault}: {failure.message}" if failure.message else fault)[:_DETAIL_CHARS_MAX])
+
+
+def _keep_output(run: Run, attempt: Attempt) -> None:
+    """Put an output that waits for its verdict into the log, with all that it has cost so far."""
+    if attempt.payload is None or attempt.step in run.state.accusations:
+        return
+    cost, booked = attempt.cost, attempt.booked
+    # Time alone is booked with the verdict, or a run that asks again and again would fill its log; but a budget may count it.
+    is_more = (cost.tokens, cost.usd) != (booked.tokens, booked.usd) or (run.policies.budget is not None and cost != booked)
+    if attempt.step not in run.state.proposed or is_more:
+        run.persist(_proposal(run, attempt, None))
+
+
+def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> OutputProposed:
+    assert attempt.payload is not None
+    inputs = run.state.inputs_digest(attempt.step)
+    output = run.stored(attempt.payload)
+    attempt.booked = attempt.cost
+    return OutputProposed(attempt.step, attempt.lineage, attempt.number, inputs, output, certificate, attempt.cost, run.now, attempt.sample)
+
+
+def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
+    """A person decides: about a passing output that needs approval, or one about which verifiers cannot."""
+    run.release(attempt, "success" if certificate.passed else "released")  # that it was rejected has been counted
+    attempt.certificate = certificate
+    run.persist(_proposal(run, attempt, certificate))
+    if certificate.passed or run.policies.on_undecided == "ask":
+        _await_approval(run, attempt)
+    else:
+        name, verifier = run.plan.name(attempt.step), certificate.verifier
+        why = f"{_doubt(certificate)}; no one was asked, because of on_undecided='fail'. Approve the output, or retry the run"
+        run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
+
+
+def _await_approval(run: Run, attempt: Attempt) -> None:
+    assert attempt.certificate is not None
+    attempt.phase, attempt.due = Phase.APPROVAL, None
+    approval = attempt.certificate.approval
+    why = _doubt(attempt.certificate) if not attempt.certificate.passed else "" if approval == APPROVAL_NEEDED else approval
+    attempt.waits_for = Wait("approval", run.plan.name(attempt.step) + (f" ({why})" if why else ""))
+
+
+def _doubt(certificate: Certificate) -> str:
+    """That the verifier could not decide, or rejects what the step insists on, and what it said about that."""
+    remarks = certificate.remarks or Remarks()
+    if certificate.kind == "reject":  # its hint was for the step
+        what, said = f"{certificate.verifier} rejects it, the step insists on it", remarks.reasoning
+    else:
+        what, said = "the verifier abstained", "; ".join(filter(None, [remarks.reasoning, remarks.hint]))
+    return ": ".join(filter(None, [what, said]))[:_DETAIL_CHARS_MAX]
+
+
+def recheck(run: Run, attempt: Attempt) -> None:
+    """Blame is a suspicion: before anything is removed, the suspect's committed output is judged again."""
+    suspect, position = run.state.accusations[attempt.step]
+    timeout_s = run.policies.verifier_timeout_s
+    attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
+    number, trace = run.state.history(suspect).attempt, run.state.trace_of(suspect).positions
+    run.command(Verify(run.open_call(attempt), suspect, number, None, position, "", timeout_s, budget.allowance(run, attempt), trace))
+
+
+def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+    run.close_call(attempt, event.call.number)
+    result = event.result
+    if result is None or result.kind is VerdictKind.FAULT:
+        run.late = run.late + event.cost
+        if result is None:
+            verifier_failed(run, attempt, "no verdict about the suspect")
+        elif not _is_unaffordable(run, attempt, result):
+            verifier_failed(run, attempt, result.reasoning, result.failure)
+        return
+    suspect, position = run.state.accusations[attempt.step]
+    certificate = _certify(run, suspect, run.state.output_digest(suspect), result)
+    run.close(attempt, "released")
+    if result.kind is not VerdictKind.REJECT:
+        run.persist(SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now))
+        return
+    removed = run.state.dependents(suspect)
+    removed_steps = {step for step, _ in removed}
+    for other in list(run.attempts.values()):
+        if any(ancestor in removed_steps for ancestor in run.plan.parents(other.step)):
+            run.abandon(other)
+    run.persist(RolledBack(suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now))

@@ -1,0 +1,110 @@
+"""The clients of model providers, for verifiers and for steps: one module per provider, over its official SDK, imported on first use.
+
+`registry.py` lists them and picks one from the environment. `complete` sends a request. No SDK retries by itself, and every request
+has a time-out: only the coordinator retries. Every outcome at a provider becomes a `Completion` or a `VerifierFault`.
+"""
+
+from __future__ import annotations
+
+import importlib
+import time
+from typing import Any
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
+from agentraft_ray._providers.connections import ProviderConnections, current_visit
+from agentraft_ray._providers.models import DEFAULT_MODELS, ModelTraits, accepts_temperature, adapted, traits_of
+from agentraft_ray._providers.registry import (
+    LOCAL,
+    MODEL_VARIABLE,
+    PROVIDER_VARIABLE,
+    PROVIDERS,
+    FoundModel,
+    Provider,
+    choose,
+    find,
+    secrets_of,
+)
+from agentraft_ray._tracebacks import brief
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+
+__all__ = [
+    "DEFAULT_MODELS",
+    "LOCAL",
+    "MODEL_VARIABLE",
+    "PROVIDERS",
+    "PROVIDER_VARIABLE",
+    "Completion",
+    "FoundModel",
+    "Provider",
+    "ProviderConfig",
+    "ProviderLimits",
+    "StopReason",
+    "accepts_temperature",
+    "choose",
+    "complete",
+    "find",
+    "secrets_of",
+]
+
+MAX_ADAPTATIONS = 6  # request options that a server may reject before the request fails; each is omitted from then on
+
+
+async def complete(config: ProviderConfig, system: str, user: str, left_s: float) -> Completion | VerifierFault:
+    """One request to a model, through its rate limiter, answered within `left_s` seconds. Never raises but for a cancellation.
+
+    What a server says that it does not know is left out, and remembered; that takes another request at once.
+    """
+    known = PROVIDERS.get(config.provider)
+    if known is None:
+        raise InvalidConfig(f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
+    visit = current_visit()
+    connections = visit.connections
+    started = time.monotonic()
+    with visit.waiting():
+        try:
+            client = await connections.client(config.client_key, lambda: _open(known, config))
+        except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
+            return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
+        limiter = connections.rate_limiter(config.endpoint, config.limits)
+
+        async def send(timeout_s: float) -> Completion | VerifierFault:
+            return await _send(client, connections, config, system, user, timeout_s)
+
+        return await limiter.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
+
+
+async def _send(
+    client: Any, connections: ProviderConnections, config: ProviderConfig, system: str, user: str, timeout_s: float
+) -> Completion | VerifierFault:
+    answer: Completion | VerifierFault
+    for _ in range(MAX_ADAPTATIONS + 1):
+        traits = _traits(connections, config)
+        answer = await client.send(config, traits, system, user, timeout_s)
+        if not isinstance(answer, VerifierFault) or answer.kind is not FaultKind.BAD_REQUEST:
+            break
+        other = adapted(config.provider, traits, answer.message)
+        if other is None:
+            break
+        connections.traits[config.endpoint] = other
+    return answer
+
+
+def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
+    found = connections.traits.get(config.endpoint)
+    if found is None:
+        found = connections.traits[config.endpoint] = traits_of(config.provider, config.model, compatible=config.base_url is not None)
+    return found
+
+
+async def _open(known: Provider, config: ProviderConfig) -> Any:
+    if not known.is_installed():
+        raise VerifierUnavailable(
+            f"the {config.provider} verifier needs {known.package}: {known.install_hint()}, or pass complete_fn=",
+            provider=config.provider,
+        )
+    await runtime_threads.run(importlib.import_module, known.package)  # for seconds, in which other requests continue
+    module = importlib.import_module(f"{__name__}.{known.module}")
+    return await module.open_client(config)

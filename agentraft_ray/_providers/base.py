@@ -1,0 +1,234 @@
+"""What all providers share: the settings of a request, the form of an answer, the JSON schema of a verdict, and the mapping of errors to
+`VerifierFault`. The list of providers is in `registry.py`."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
+from typing import Any
+from urllib.parse import urlsplit
+
+from agentraft_ray._outages import outage_of, retry_after_s
+from agentraft_ray._providers.models import ModelTraits, Thinking
+from agentraft_ray._tracebacks import brief
+from agentraft_ray.errors import ErrorType, VerifierUnavailable
+from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+
+__all__ = [
+    "MAY_BE_BILLED",
+    "VERDICT_NAME",
+    "VERDICT_PURPOSE",
+    "VERDICT_SCHEMA",
+    "VERDICT_SCHEMA_JSON",
+    "Completion",
+    "ProviderConfig",
+    "SdkClient",
+    "StopReason",
+    "fault_of_raise",
+    "fault_of_status",
+    "read",
+]
+
+
+@dataclass(frozen=True)
+class ProviderConfig:
+    """One model at one provider. `base_url` is where it is served, if not at the usual place. `api_key` is never shown."""
+
+    provider: str
+    model: str
+    api_key: str | None = field(default=None, repr=False)
+    region: str | None = None
+    base_url: str | None = None
+    temperature: float | None = 0.0
+    max_tokens: int = 400
+    limits: ProviderLimits = field(default_factory=ProviderLimits)
+
+    @cached_property
+    def endpoint(self) -> str:
+        """The name of its rate limiter: ``provider:model``, and its address."""
+        where = urlsplit(self.base_url).netloc.rpartition("@")[2] if self.base_url else self.region
+        return f"{self.provider}:{self.model}@{where}" if where else f"{self.provider}:{self.model}"
+
+    @cached_property
+    def client_key(self) -> tuple[object, ...]:
+        """What requests must have in common to share a client."""
+        return self.provider, self.api_key, self.region, self.base_url, self.limits
+
+    def output_token_limit(self, traits: ModelTraits) -> int:
+        """The limit to ask for: one that thinks has room for that too."""
+        return self.max_tokens + (self.limits.thinking_tokens if traits.thinking is Thinking.LEAST else 0)
+
+
+class StopReason(str, Enum):
+    """Why a model stopped writing. Closed; what a provider calls it is mapped in that provider's module."""
+
+    COMPLETE = "complete"
+    TRUNCATED = "truncated"  # by max_tokens
+    TOO_LONG = "too_long"  # the prompt and the answer do not fit the model
+    REFUSED = "refused"
+    FILTERED = "filtered"
+    MALFORMED = "malformed"  # a broken tool call, or output that the provider itself could not read
+    OTHER = "other"  # one that did not exist when this was written: never a verdict
+
+    @property
+    def fault(self) -> FaultKind | None:
+        """The fault that it amounts to; None for a complete answer."""
+        return None if self is StopReason.COMPLETE else FaultKind(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class Completion:
+    """A reply, and what it took.
+
+    `text` is what the model wrote; of a tool call, its arguments as JSON. `verdict` holds the arguments as data where the provider's
+    SDK has read them. `tokens_cached` are among `tokens_in`, `tokens_reasoning` among `tokens_out`. `model` = the one that answered,
+    as the provider names it. `detail` = what the provider says about a stop that is not complete.
+    """
+
+    text: str
+    tokens_in: int = 0
+    tokens_out: int = 0
+    stop: StopReason = StopReason.COMPLETE
+    verdict: Mapping[str, Any] | None = None
+    tokens_cached: int = 0
+    tokens_reasoning: int = 0
+    model: str = ""
+    detail: str = ""
+    tokens_cache_write: int = 0  # included in `tokens_in`
+    service_tier: str | None = None
+
+
+class SdkClient:
+    """The base of the clients for OpenAI and Anthropic, whose SDKs are set up and closed in the same way."""
+
+    def __init__(self, sdk_class: Any, timeout_class: Any, config: ProviderConfig, api_key: str | None) -> None:
+        self._sdk = sdk_class(api_key=api_key, base_url=config.base_url, max_retries=0, timeout=config.limits.call_timeout_s)
+        self._timeout_class = timeout_class
+
+    def _timeout(self, timeout_s: float, limits: ProviderLimits) -> Any:
+        return self._timeout_class(timeout_s, connect=min(timeout_s, limits.connect_timeout_s))
+
+    async def close(self) -> None:
+        """Close its connections."""
+        await self._sdk.close()
+
+
+# The JSON schema of a verdict, in the form that every provider's strict mode takes: all properties required, nothing else allowed.
+#
+# `parse` checks every answer against the same rules again.
+
+VERDICT_NAME = "verdict"
+VERDICT_PURPOSE = "Give your verdict about the output."
+
+VERDICT_SCHEMA: dict[str, Any] = {
+    "type": "object",
+    "properties": {
+        "verdict": {"type": "string", "enum": ["PASS", *(kind.value for kind in ErrorType if kind is not ErrorType.NONE)]},
+        "confidence": {"type": "number", "description": "from 0 to 1"},
+        "hint": {"type": ["string", "null"]},
+        "reasoning": {"type": "string"},
+        "blame": {"type": ["string", "null"]},
+    },
+    "required": ["verdict", "confidence", "hint", "reasoning", "blame"],
+    "additionalProperties": False,
+}
+VERDICT_SCHEMA_JSON = json.dumps(VERDICT_SCHEMA)
+
+
+# From an exception of a provider's package to a `VerifierFault`: one table of HTTP statuses, refined by error bodies and classes.
+#
+# Packages raise their own classes for what a server answered, and let those of their HTTP libraries through for what never came.
+
+MAY_BE_BILLED = frozenset({FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.MALFORMED, FaultKind.OTHER})
+"""The request may have been worked on: its price is unknown, never nothing."""
+
+_MESSAGE_CHARS_MAX = 300
+_STATUSES = {
+    400: FaultKind.BAD_REQUEST,
+    401: FaultKind.AUTH,
+    402: FaultKind.QUOTA,
+    403: FaultKind.AUTH,
+    404: FaultKind.BAD_REQUEST,
+    408: FaultKind.TIMEOUT,
+    409: FaultKind.SERVER_ERROR,
+    413: FaultKind.TOO_LONG,
+    424: FaultKind.SERVER_ERROR,  # Bedrock: the model failed
+    425: FaultKind.SERVER_ERROR,
+    429: FaultKind.RATE_LIMITED,
+    499: FaultKind.TIMEOUT,
+    503: FaultKind.OVERLOADED,
+    504: FaultKind.TIMEOUT,
+    529: FaultKind.OVERLOADED,
+}
+# Codes and types from error bodies that say more than the status.
+_CODES = {
+    "insufficient_quota": FaultKind.QUOTA,
+    "billing_hard_limit_reached": FaultKind.QUOTA,
+    "billing_error": FaultKind.QUOTA,
+    "enforced_spend_limit_reached": FaultKind.QUOTA,
+    "contract_spend_limit_reached": FaultKind.QUOTA,
+    "ServiceQuotaExceededException": FaultKind.QUOTA,
+    "ModelNotReadyException": FaultKind.OVERLOADED,
+    "ExpiredTokenException": FaultKind.AUTH,
+    "ExpiredToken": FaultKind.AUTH,
+    "API_KEY_INVALID": FaultKind.AUTH,
+    "overloaded_error": FaultKind.OVERLOADED,
+    "context_length_exceeded": FaultKind.TOO_LONG,
+    "request_too_large": FaultKind.TOO_LONG,
+    "content_filter": FaultKind.FILTERED,
+    "content_policy_violation": FaultKind.FILTERED,
+}
+_TOO_LONG = re.compile(
+    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window)|exceeds? the maximum number of tokens",
+    re.IGNORECASE,
+)
+_TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "ssl", "urllib3")
+
+
+def fault_of_status(
+    status: int, said: str, source: str, headers: Mapping[str, str], *, code: str = "", after_s: float | None = None
+) -> VerifierFault:
+    """The fault that an HTTP answer is. `said` = its message, `code` = the error's name in its body, `after_s` = when its body says to ask
+    again; a header takes precedence, and a past time is ignored."""
+    kind = _CODES.get(code) or _STATUSES.get(status)
+    if kind is None:
+        kind = FaultKind.SERVER_ERROR if status >= 500 else FaultKind.BAD_REQUEST if status >= 400 else FaultKind.MALFORMED
+    if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(said):
+        kind = FaultKind.TOO_LONG
+    is_a_matter_of_time = kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED)
+    found_s = retry_after_s({name.lower(): value for name, value in headers.items()}) if is_a_matter_of_time else None
+    message = _line(" ".join(filter(None, (str(status), code, said))))
+    return VerifierFault(kind, message, source, found_s or after_s or None, status)
+
+
+def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
+    """The fault of anything else that was raised: it never got an answer, or none that could be read."""
+    name, module = type(error).__name__.lower(), type(error).__module__.partition(".")[0]
+    outage = outage_of(error)
+    kind = FaultKind.OTHER
+    if outage is not None:
+        kind = outage.kind
+    elif isinstance(error, VerifierUnavailable):
+        kind = FaultKind.UNAVAILABLE
+    elif isinstance(error, OSError) or module in _TRANSPORTS or "connection" in name:
+        kind = FaultKind.CONNECTION
+    elif isinstance(error, (ValueError, AttributeError, LookupError, TypeError)):  # an answer of a form that the package cannot read
+        kind = FaultKind.MALFORMED
+    return VerifierFault(kind, _line(brief(error)), source)
+
+
+def read(reader: Callable[[Any], Completion], answer: Any, source: str) -> Completion | VerifierFault:
+    """The completion in an answer, or the fault that it has not the form that its provider describes."""
+    try:
+        return reader(answer)
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        return VerifierFault(FaultKind.MALFORMED, f"the answer cannot be read: {brief(error)}"[:_MESSAGE_CHARS_MAX], source)
+
+
+def _line(text: str) -> str:
+    return " ".join(text.split())[:_MESSAGE_CHARS_MAX]

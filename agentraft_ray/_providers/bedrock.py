@@ -1,0 +1,201 @@
+"""Amazon Bedrock, through the Converse API of boto3: one path for all its models. boto3 blocks, so calls run in bounded threads."""
+
+from __future__ import annotations
+
+import json
+from functools import cache
+from typing import Any
+
+from agentraft_ray._providers.base import (
+    VERDICT_NAME,
+    VERDICT_PURPOSE,
+    VERDICT_SCHEMA,
+    VERDICT_SCHEMA_JSON,
+    Completion,
+    ProviderConfig,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
+from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._thread_pool import ThreadPool
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+
+__all__ = ["open_client"]
+
+_REGION = "us-east-1"
+_THREAD_IDLE_S = 1.0  # short, so that a run leaves no thread behind
+_STOPS = {
+    "end_turn": StopReason.COMPLETE,
+    "stop_sequence": StopReason.COMPLETE,
+    "tool_use": StopReason.COMPLETE,
+    "max_tokens": StopReason.TRUNCATED,
+    "model_context_window_exceeded": StopReason.TOO_LONG,
+    "content_filtered": StopReason.FILTERED,
+    "guardrail_intervened": StopReason.FILTERED,
+    "malformed_model_output": StopReason.MALFORMED,
+    "malformed_tool_use": StopReason.MALFORMED,
+    "refusal": StopReason.REFUSED,
+}
+_OUTPUT = {"textFormat": {"type": "json_schema", "structure": {"jsonSchema": {"schema": VERDICT_SCHEMA_JSON, "name": VERDICT_NAME}}}}
+_TOOL = {"name": VERDICT_NAME, "description": VERDICT_PURPOSE, "inputSchema": {"json": VERDICT_SCHEMA}}
+_KINDS = {
+    "CredentialRetrievalError": FaultKind.UNAVAILABLE,
+    "NoAuthTokenError": FaultKind.UNAVAILABLE,
+    "NoCredentialsError": FaultKind.UNAVAILABLE,
+    "ParamValidationError": FaultKind.BAD_REQUEST,  # a boto3 that is older than what it is asked for
+    "PartialCredentialsError": FaultKind.UNAVAILABLE,
+    "ProfileNotFound": FaultKind.UNAVAILABLE,
+    "ResponseParserError": FaultKind.CONNECTION,  # boto3 takes what came of a body that broke off for the whole of it
+}
+
+
+async def open_client(config: ProviderConfig) -> BedrockClient:
+    """A client of the region, or the endpoint, that `config` names."""
+    limits = config.limits
+    advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_concurrency=)."
+    threads = ThreadPool("agentraft-bedrock", limits.max_concurrency, advice, idle_timeout_s=_THREAD_IDLE_S)
+    return BedrockClient(await threads.run(_make, config), threads)
+
+
+def default_region() -> str:
+    """Return the region that a client uses if none is given: that of the AWS profile, or us-east-1."""
+    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - an extra
+    from botocore.session import get_session  # noqa: PLC0415
+
+    try:
+        return str(get_session().get_config_variable("region") or _REGION)
+    except BotoCoreError:  # the first request reports a missing profile
+        return "unknown"
+
+
+def _make(config: ProviderConfig) -> Any:
+    import boto3  # noqa: PLC0415 - an extra
+    from botocore.config import Config  # noqa: PLC0415
+    from botocore.session import get_session  # noqa: PLC0415
+
+    core, limits = get_session(), config.limits
+    core.register_component("data_loader", _descriptions())
+    if config.api_key is not None:
+        core.register_component("token_provider", _ApiKey(config.api_key))
+    session = boto3.session.Session(region_name=config.region, botocore_session=core)
+    return session.client(
+        "bedrock-runtime",
+        region_name=session.region_name or _REGION,
+        endpoint_url=config.base_url,
+        config=Config(
+            retries={"total_max_attempts": 1, "mode": "standard"},
+            read_timeout=limits.call_timeout_s,
+            connect_timeout=limits.connect_timeout_s,
+            max_pool_connections=limits.max_concurrency,
+            signature_version=None if config.api_key is None else "bearer",
+        ),
+    )
+
+
+class _ApiKey:
+    """An API key of Bedrock, given where boto3 looks for tokens. It never leaves over anything but HTTPS; boto3 sees to that."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+
+    def load_token(self, **_: object) -> Any:
+        """What boto3 calls."""
+        from botocore.tokens import FrozenAuthToken  # noqa: PLC0415
+
+        return FrozenAuthToken(self._key)
+
+
+@cache
+def _descriptions() -> Any:
+    """What boto3 knows about services, read once a process: most of what it takes to make a client."""
+    from botocore.loaders import create_loader  # noqa: PLC0415
+
+    return create_loader()
+
+
+class BedrockClient:
+    """One client of boto3, which threads may share."""
+
+    def __init__(self, sdk: Any, threads: ThreadPool) -> None:
+        self._sdk = sdk
+        self._threads = threads
+
+    async def send(
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+    ) -> Completion | VerifierFault:
+        """One request. When it is cancelled, or takes longer than `timeout_s`, its thread still ends only with the call."""
+        from botocore.exceptions import ClientError  # noqa: PLC0415
+
+        try:
+            response = await self._threads.run(self._converse, _request(config, traits, system, user))
+        except ClientError as error:
+            said, answered = error.response.get("Error", {}), error.response.get("ResponseMetadata", {})
+            return fault_of_status(
+                answered.get("HTTPStatusCode", 0),
+                said.get("Message", ""),
+                config.endpoint,
+                answered.get("HTTPHeaders", {}),
+                code=said.get("Code", ""),
+            )
+        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+            fault = fault_of_raise(error, config.endpoint)
+            kind = _KINDS.get(type(error).__name__)
+            return fault if kind is None else VerifierFault(kind, fault.message, config.endpoint)
+        if "stopReason" not in response:
+            return VerifierFault(FaultKind.CONNECTION, "the answer broke off", config.endpoint)
+        return read(_completion, response, config.endpoint)
+
+    def _converse(self, request: dict[str, Any]) -> Any:
+        return self._sdk.converse(**request)
+
+    async def close(self) -> None:
+        """See `ProviderClient`. Calls in flight end by themselves."""
+        self._threads.shutdown()
+        self._sdk.close()
+
+
+def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
+    # Bedrock sets the quota for maxTokens aside when a call starts; left out, that would be the model's maximum.
+    inference: dict[str, Any] = {"maxTokens": config.output_token_limit(traits)}
+    if traits.temperature and config.temperature is not None:
+        inference["temperature"] = config.temperature
+    request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}
+    if traits.system:
+        request["system"] = [{"text": system}]
+    text = user if traits.system else f"{system}\n\n{user}"
+    request["messages"] = [{"role": "user", "content": [{"text": text}]}]
+    if traits.mechanism is Mechanism.SCHEMA:
+        request["outputConfig"] = dict(_OUTPUT)
+    elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
+        tool = {**_TOOL, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else _TOOL
+        request["toolConfig"] = {"tools": [{"toolSpec": tool}], "toolChoice": _tool_choice(config.model)}
+    if traits.thinking is Thinking.OFF:
+        request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
+    elif traits.thinking is Thinking.LEAST:
+        request.setdefault("outputConfig", {})["effort"] = "low"
+    return request
+
+
+def _tool_choice(model: str) -> dict[str, Any]:
+    """Claude and Nova take the name of a tool; the others only that there must be one."""
+    return {"tool": {"name": VERDICT_NAME}} if "claude" in model or "nova" in model else {"any": {}}
+
+
+def _completion(response: dict[str, Any]) -> Completion:
+    usage = response.get("usage") or {}
+    blocks = ((response.get("output") or {}).get("message") or {}).get("content") or []
+    calls = [block["toolUse"].get("input") for block in blocks if "toolUse" in block]
+    text = "".join(block.get("text", "") for block in blocks)
+    is_one_call = len(calls) == 1 and not text.strip() and isinstance(calls[0], dict)
+    cached = usage.get("cacheReadInputTokens") or 0
+    return Completion(
+        text="" if is_one_call else text + "".join(json.dumps(call) for call in calls),
+        tokens_in=(usage.get("inputTokens") or 0) + cached + (usage.get("cacheWriteInputTokens") or 0),
+        tokens_out=usage.get("outputTokens") or 0,
+        stop=_STOPS.get(response.get("stopReason") or "", StopReason.OTHER),
+        verdict=calls[0] if is_one_call else None,
+        tokens_cached=cached,
+        tokens_cache_write=usage.get("cacheWriteInputTokens") or 0,
+    )

@@ -1,0 +1,95 @@
+"""OpenAI, and every server that speaks its protocol, through the chat completions of its own SDK.
+
+Chat completions rather than responses: vLLM, Ollama and gateways all have them, and they take the same strict schema.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from agentraft_ray._providers.base import (
+    VERDICT_NAME,
+    VERDICT_SCHEMA,
+    Completion,
+    ProviderConfig,
+    SdkClient,
+    StopReason,
+    fault_of_raise,
+    fault_of_status,
+    read,
+)
+from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray.taxonomy import VerifierFault
+
+__all__ = ["OpenAIClient", "open_client"]
+
+_STOPS = {"stop": StopReason.COMPLETE, "length": StopReason.TRUNCATED, "content_filter": StopReason.FILTERED}
+_FORMATS: dict[Mechanism, dict[str, Any]] = {
+    Mechanism.SCHEMA: {"type": "json_schema", "json_schema": {"name": VERDICT_NAME, "schema": VERDICT_SCHEMA, "strict": True}},
+    Mechanism.JSON: {"type": "json_object"},
+}
+_EFFORTS = {Thinking.OFF: "none", Thinking.LEAST: "minimal"}
+
+
+async def open_client(config: ProviderConfig) -> OpenAIClient:
+    """A client of the place that `config` names."""
+    import openai  # noqa: PLC0415 - an extra
+
+    key = config.api_key or (os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None)  # servers of one's own need none
+    return OpenAIClient(openai.AsyncOpenAI, openai.Timeout, config, key)
+
+
+class OpenAIClient(SdkClient):
+    """One `AsyncOpenAI`."""
+
+    async def send(
+        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+    ) -> Completion | VerifierFault:
+        """One request."""
+        import openai  # noqa: PLC0415
+
+        options: dict[str, Any] = {"max_completion_tokens" if traits.new_limit else "max_tokens": config.output_token_limit(traits)}
+        if traits.mechanism in _FORMATS:
+            options["response_format"] = _FORMATS[traits.mechanism]
+        if traits.thinking in _EFFORTS:
+            options["reasoning_effort"] = _EFFORTS[traits.thinking]
+        if traits.temperature and config.temperature is not None:
+            options["temperature"] = config.temperature
+        messages = [{"role": "system", "content": system}, {"role": "user", "content": user}]
+        if not traits.system:
+            messages = [{"role": "user", "content": f"{system}\n\n{user}"}]
+        try:
+            response = await self._sdk.chat.completions.create(
+                model=config.model, messages=messages, timeout=self._timeout(timeout_s, config.limits), **options
+            )
+        except openai.APIStatusError as error:
+            code = str(error.code or error.type or "")  # servers of one's own send numbers
+            return fault_of_status(error.status_code, error.message, config.endpoint, error.response.headers, code=code)
+        except Exception as error:  # noqa: BLE001 - the boundary to the SDK
+            return fault_of_raise(error, config.endpoint)
+        return read(_completion, response, config.endpoint)
+
+
+def _completion(response: Any) -> Completion:
+    usage = response.usage
+    choice = response.choices[0] if response.choices else None
+    message = choice.message if choice is not None else None
+    refusal = getattr(message, "refusal", None)
+    stop = StopReason.MALFORMED if choice is None or message is None else _STOPS.get(choice.finish_reason, StopReason.OTHER)
+    if refusal:
+        stop = StopReason.REFUSED
+    cached = usage.prompt_tokens_details if usage else None
+    reasoning = usage.completion_tokens_details if usage else None
+    return Completion(
+        text=(message.content or "") if message is not None else "",
+        tokens_in=(usage.prompt_tokens or 0) if usage else 0,
+        tokens_out=(usage.completion_tokens or 0) if usage else 0,
+        stop=stop,
+        tokens_cached=(cached.cached_tokens or 0) if cached else 0,
+        tokens_cache_write=getattr(cached, "cache_write_tokens", None) or 0,  # older SDKs lack the field
+        service_tier=response.service_tier,
+        tokens_reasoning=(reasoning.reasoning_tokens or 0) if reasoning else 0,
+        model=response.model or "",
+        detail=refusal or "",
+    )

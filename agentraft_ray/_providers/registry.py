@@ -1,0 +1,217 @@
+"""The list of model providers (`PROVIDERS`), and the choice of one from the environment. Add a new provider here."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections.abc import Mapping
+from typing import NamedTuple
+from urllib.parse import urlsplit
+
+from agentraft_ray._providers.models import DEFAULT_MODELS
+from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.extras import install_command, missing_modules
+
+__all__ = ["LOCAL", "MODEL_VARIABLE", "PROVIDERS", "PROVIDER_VARIABLE", "FoundModel", "Provider", "choose", "find", "secrets_of"]
+
+
+class Provider(NamedTuple):
+    """How a provider is reached: its module here, the package it needs, our extra that brings it, and what shows credentials.
+
+    `credentials` lists alternatives; each is the environment variables that must all be set. `ambient`: they may also come from
+    files, or from the machine itself.
+    """
+
+    module: str
+    package: str
+    extra: str
+    credentials: tuple[tuple[str, ...], ...]
+    ambient: bool = False
+
+    def is_installed(self) -> bool:
+        """Whether the package can be imported; does not import it (a namespace package above it aside)."""
+        return not missing_modules(self.extra)
+
+    def has_credentials(self, environ: Mapping[str, str]) -> bool:
+        """Whether the environment names credentials of this provider."""
+        return any(all(environ.get(name) for name in names) for names in self.credentials)
+
+    def missing(self, environ: Mapping[str, str], *, has_key: bool = False) -> str:
+        """What prevents requests, with what to install or set; "" if nothing is known."""
+        if not self.is_installed():
+            return f"needs the package {self.package}: {self.install_hint()}"
+        if not has_key and not self.ambient and not self.has_credentials(environ):
+            return f"has no credentials: set {' or '.join(' and '.join(names) for names in self.credentials)}"
+        return ""
+
+    def install_hint(self) -> str:
+        """The command that installs what is missing."""
+        return install_command(self.extra)
+
+
+_SECRET = ("_API_KEY", "_SECRET_ACCESS_KEY", "_BEARER_TOKEN_BEDROCK")  # of the variables below; the others name things
+
+# In the order in which the environment is searched.
+PROVIDERS: dict[str, Provider] = {
+    "bedrock": Provider(
+        "bedrock",
+        "boto3",
+        "bedrock",
+        (
+            ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
+            ("AWS_PROFILE",),
+            ("AWS_BEARER_TOKEN_BEDROCK",),
+            ("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_ROLE_ARN"),
+            ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",),
+            ("AWS_CONTAINER_CREDENTIALS_FULL_URI",),
+        ),
+        ambient=True,
+    ),
+    "openai": Provider("openai", "openai", "openai", (("OPENAI_API_KEY",),)),
+    "anthropic": Provider("anthropic", "anthropic", "anthropic", (("ANTHROPIC_API_KEY",),)),
+    "gemini": Provider("gemini", "google.genai", "google", (("GOOGLE_API_KEY",), ("GEMINI_API_KEY",))),
+}
+
+
+def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
+    """The keys of a provider that `environ` holds."""
+    known = PROVIDERS.get(provider)
+    names = [name for names in known.credentials for name in names] if known is not None else []
+    return [environ[name] for name in names if name.endswith(_SECRET) and environ.get(name)]
+
+
+PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
+BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
+"""Says that the machine itself has credentials for Bedrock, a role for instance, which no variable shows."""
+MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
+LOCAL = "local"
+"""The provider that is a model of one's own, served by vLLM; it is never chosen unless it is named."""
+
+_RULES_ONLY = ("none", "rules")
+_OFF = ("", "0", "false", "no", "off")
+_warned: set[str] = set()
+_log = logging.getLogger("agentraft_ray")
+
+# The variables that redirect each provider's SDK, and the host that it uses without them.
+_ENDPOINTS = {
+    "bedrock": (("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"), ""),
+    "openai": (("OPENAI_BASE_URL",), "api.openai.com"),
+    "anthropic": (("ANTHROPIC_BASE_URL",), "api.anthropic.com"),
+    "gemini": (("GOOGLE_GEMINI_BASE_URL",), ""),
+}
+
+
+class FoundModel(NamedTuple):
+    """A provider, and the model and region where the environment names them."""
+
+    provider: str
+    model: str | None = None
+    region: str | None = None
+
+
+def find(environ: Mapping[str, str]) -> FoundModel | None:
+    """The provider that `environ` names or has credentials for and whose package is installed, or None; see `verifier.detect`.
+
+    Raises VerifierUnavailable for a forced provider that could not be asked.
+    """
+    forced = _forced_name(environ)
+    if forced in _RULES_ONLY:
+        return None
+    if forced == LOCAL:
+        return _found(LOCAL, environ)
+    if forced:
+        _check_forced(forced, environ)
+        return _found(forced, environ)
+    name = _first_with_credentials(environ)
+    if name is None:
+        return None
+    if not PROVIDERS[name].is_installed():
+        _warn_once(name)
+        return None
+    found = _found(name, environ)
+    _announce(found, environ)
+    return found
+
+
+def choose(environ: Mapping[str, str]) -> FoundModel:
+    """The provider that `environ` names, installed or not. Raises VerifierUnavailable where it names none."""
+    forced = _forced_name(environ)
+    name = forced if forced in PROVIDERS else None if forced else _first_with_credentials(environ)
+    if name is None:
+        known = ", ".join(PROVIDERS)
+        raise VerifierUnavailable(f"which model is to judge? Pass provider= ({known}) or complete_fn=, or set {PROVIDER_VARIABLE}")
+    return _found(name, environ)
+
+
+def _forced_name(environ: Mapping[str, str]) -> str:
+    return environ.get(PROVIDER_VARIABLE, "").strip().casefold()
+
+
+def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
+    """The first provider with credentials and its package; where no package is there, the first with credentials."""
+    is_on = environ.get(BEDROCK_SWITCH, "").strip().casefold() not in _OFF
+    named = [name for name, provider in PROVIDERS.items() if provider.has_credentials(environ) or (name == "bedrock" and is_on)]
+    return next((name for name in named if PROVIDERS[name].is_installed()), next(iter(named), None))
+
+
+def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
+    region = (environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION") or None) if name == "bedrock" else None
+    return FoundModel(name, environ.get(MODEL_VARIABLE, "").strip() or None, region)
+
+
+def _check_forced(name: str, environ: Mapping[str, str]) -> None:
+    """Raises VerifierUnavailable where the forced provider could not be asked."""
+    asked = f"{PROVIDER_VARIABLE}={name}"
+    provider = PROVIDERS.get(name)
+    if provider is None:
+        problem = f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or none for rules only"
+    else:
+        problem = provider.missing(environ)
+    if not problem:
+        return
+    raise VerifierUnavailable(f"{asked} {problem}", provider=name)
+
+
+def _announce(found: FoundModel, environ: Mapping[str, str]) -> None:
+    """Warn once per destination that outputs will be sent to a provider that the user did not name."""
+    model = found.model or DEFAULT_MODELS[found.provider]
+    destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
+    if destination in _warned:
+        return
+    _warned.add(destination)
+    _log.warning(
+        "No verifier was specified, and credentials for %s are in the environment. Task inputs, step outputs and tool calls will be sent"
+        " to %s for verification. To keep them local, set %s=none or pass verifier= to wrap(). To accept this and hide the warning, set"
+        " %s=%s.",
+        *(found.provider, destination, PROVIDER_VARIABLE, PROVIDER_VARIABLE, found.provider),
+    )
+
+
+def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
+    variables, host = _ENDPOINTS[found.provider]
+    url = next((environ[name] for name in variables if environ.get(name)), "")
+    host = urlsplit(url).netloc.rpartition("@")[2] or host
+    region = "region chosen by the provider"
+    if found.provider == "bedrock":
+        region = f"region {found.region or _configured_aws_region()}"
+        region += ", from which this model's requests may be routed to any AWS region" * model.startswith("global.")
+    return f"host {host}, {region}" if host else region
+
+
+def _configured_aws_region() -> str:
+    from agentraft_ray._providers.bedrock import default_region  # noqa: PLC0415 - only this provider needs it
+
+    return default_region()
+
+
+def _warn_once(name: str) -> None:
+    if name in _warned:
+        return
+    _warned.add(name)
+    provider = PROVIDERS[name]
+    warnings.warn(
+        f"credentials for {name} are set but the package {provider.package} is missing, so outputs are judged by rules only;"
+        f" {provider.install_hint()}, or set {PROVIDER_VARIABLE}=none to say that rules are enough",
+        RuntimeWarning,
+        stacklevel=5,
+    )

@@ -1,0 +1,249 @@
+"""Runs that a step begins and waits for. Each has an id that follows from its parent, so that a restarted step finds it again."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import re
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._runtime.lending import waits_for_run
+from agentraft_ray._runtime.outputs import output_types
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["ChildDefinitions", "ChildRuns", "child_id", "fingerprint_of_child"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+_DEPTH_MAX = 5  # each level multiplies the retries of those below
+_ORIGIN_CHARS_MAX = 100
+_POLL_S = 0.1
+_MAX_DEFINITIONS = 10_000
+_MAX_IDLE_COORDINATORS = 16  # a step that builds its child's pipeline needs a new coordinator each time
+_MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a script
+_CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
+
+
+class _Coordinator(Protocol):
+    """What `wrap` makes; see `Coordinator`."""
+
+    async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult: ...
+
+    async def resume(self, run_id: str) -> RunResult: ...
+
+    async def result(self, run_id: str) -> RunResult: ...
+
+    async def reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
+
+    async def has_ended(self, run_id: str) -> bool: ...
+
+    async def cancel(self, run_id: str, *, by_parent: bool = False) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+@dataclass(slots=True)
+class _Wrapped:
+    """The coordinator of a pipeline, and the number of calls and tasks that use it."""
+
+    pipeline: Pipeline  # keeps its id from being reused
+    coordinator: asyncio.Future[_Coordinator]
+    users: int = 0
+
+    def use_for(self, task: asyncio.Future[Any]) -> None:
+        self.users += 1
+        task.add_done_callback(self._release)
+
+    def _release(self, _: object) -> None:
+        self.users -= 1
+
+    async def close(self) -> None:
+        await asyncio.wait([self.coordinator])
+        if self.coordinator.exception() is None:  # otherwise the step has received that error
+            await self.coordinator.result().close()
+
+
+class ChildRuns:
+    """Runs the children of one host of steps. `wrap` makes a coordinator of a pipeline; it may block."""
+
+    def __init__(self, wrap: Callable[[Pipeline], _Coordinator]) -> None:
+        self._wrap = wrap
+        self._coordinators: dict[int, _Wrapped] = {}  # by the id of the pipeline, least recently used first
+        self._running: dict[str, asyncio.Future[RunResult]] = {}
+        self._leaving: set[asyncio.Future[None]] = set()
+
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str, *, retries: bool) -> RunResult:
+        """Start or resume a child run, and return its result when it finishes or waits.
+
+        If this call is cancelled, the child continues unless its parent has ended.
+
+        Args:
+            budget: The limits from now on, if the child is started or retried.
+            parent: The id of the parent run.
+            retries: Whether to retry a child that has already failed. One that was cancelled with its parent is always retried.
+        """
+        wrapped = self._wrapped(pipeline)
+        wrapped.users += 1
+        try:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+        finally:
+            wrapped.users -= 1
+        work = self._running.get(run_id)
+        if work is None or work.done():
+            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, retries))
+            work.add_done_callback(lambda done: self._forget(run_id, done))
+        wrapped.use_for(work)
+        try:
+            with waits_for_run():
+                return await asyncio.shield(work)
+        except asyncio.CancelledError:
+            wrapped.use_for(self._clean_up(_leave(coordinator, work, run_id, parent)))
+            raise
+
+    async def close(self) -> None:
+        """Drain the child runs in progress."""
+        await asyncio.gather(*self._leaving)
+        running = list(self._running.values())
+        for work in running:
+            work.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+        coordinators, self._coordinators = self._coordinators, {}
+        for wrapped in coordinators.values():
+            await wrapped.close()
+
+    def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
+        """Return the coordinator of a pipeline. Creating one closes the coordinators that have been idle for longest."""
+        wrapped = self._coordinators.pop(id(pipeline), None)
+        if wrapped is None:
+            wrapped = _Wrapped(pipeline, asyncio.get_running_loop().run_in_executor(runtime_threads, self._wrap, pipeline))
+            for key in [key for key, other in self._coordinators.items() if not other.users][:-_MAX_IDLE_COORDINATORS]:
+                self._clean_up(self._coordinators.pop(key).close())
+        self._coordinators[id(pipeline)] = wrapped
+        return wrapped
+
+    def _clean_up(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+        """Run `work` in a task that `close` waits for."""
+        task = asyncio.ensure_future(work)
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+        return task
+
+    def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
+        if self._running.get(run_id) is work:
+            del self._running[run_id]
+        if not work.cancelled():
+            work.exception()  # its caller may have been cancelled
+
+
+async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, retries: bool) -> RunResult:
+    """Run a child until it finishes or waits. A lost store or coordinator is waited out."""
+    while True:
+        try:
+            result = await coordinator.result(run_id)
+        except RunNotFound:
+            result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
+        else:
+            if result.status in ("failed", "cancelled") and (retries or result.error_fields.get("by_parent")):
+                await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
+            elif result.status not in ("running", "waiting"):
+                return result
+            result = await coordinator.resume(run_id)
+        if result.status not in ("running", "waiting") or (result.is_parked and all(wait.kind != "drained" for wait in result.waits)):
+            return result
+        retries = False
+        await asyncio.sleep(_POLL_S)
+
+
+async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str) -> None:
+    """Cancel an abandoned child run if its parent has ended: it may have been created after the parent cancelled the others."""
+    try:
+        while not await _exists(coordinator, run_id) and not work.done():
+            await asyncio.wait([work], timeout=_POLL_S)
+        if await coordinator.has_ended(parent):
+            await coordinator.cancel(run_id, by_parent=True)
+    except AgentRaftError as error:
+        _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})
+
+
+async def _exists(coordinator: _Coordinator, run_id: str) -> bool:
+    with contextlib.suppress(RunNotFound):
+        await coordinator.has_ended(run_id)
+        return True
+    return False
+
+
+def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
+    """The budget of a run that has spent something before."""
+    if budget is None:
+        return None
+    tokens = None if budget.tokens is None else budget.tokens + spent.tokens
+    return Budget(budget.attempts, tokens, None if budget.usd is None else budget.usd + spent.known_usd, reserve=budget.reserved)
+
+
+def fingerprint_of_child(pipeline: Pipeline) -> bytes:
+    """Return a digest that distinguishes the pipelines that a step runs, and is the same in every process.
+
+    It covers the pipeline's name and each step's name, function name, parents, goal, version and output type, but not the code.
+    """
+    steps = [
+        (step.name, getattr(step.fn, "__qualname__", ""), pipeline.parents(index), step.goal, step.version, _MODULE.sub("", output.schema))
+        for index, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True))
+    ]
+    return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
+
+
+class ChildDefinitions:
+    """Detects a step that requests the same child run with two pipelines that have one fingerprint but different code.
+
+    Code is compared only within one process, because a new deployment may change it without changing its meaning.
+    """
+
+    def __init__(self) -> None:
+        self._seen: OrderedDict[str, int] = OrderedDict()
+
+    def check(self, run_id: str, pipeline: Pipeline) -> None:
+        """Raise NonRetryableError if this child was requested with other step functions before."""
+        code = hash(tuple(_code_of(step.fn) for step in pipeline.block))
+        if self._seen.setdefault(run_id, code) != code:
+            raise NonRetryableError(
+                f"two different pipelines named {pipeline.name!r} have the same step names, so the second would return the output of the "
+                "first. Give each pipeline its own name."
+            )
+        if len(self._seen) > _MAX_DEFINITIONS:
+            self._seen.popitem(last=False)
+
+
+def _code_of(fn: Any) -> tuple[Any, ...]:
+    """Return the code of a step function, with the strings that are bound to it, such as a model name."""
+    if isinstance(fn, functools.partial):
+        return _code_of(fn.func), *(value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str))
+    bound = list(getattr(fn, "__defaults__", None) or ())
+    for cell in getattr(fn, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # an empty cell
+            bound.append(cell.cell_contents)
+    return getattr(fn, "__code__", None), getattr(fn, "defined_at", None), *(value for value in bound if isinstance(value, str))
+
+
+def child_id(parent: str, *parts: bytes) -> str:
+    """The id of a run that a step of `parent` begins: it sorts next to the parent in lists. Raises AgentRaftError where runs begin runs
+    without end."""
+    found = _CHILD.fullmatch(parent)
+    origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
+    if depth > _DEPTH_MAX:
+        raise AgentRaftError(
+            f"run {parent} is nested {_DEPTH_MAX} runs deep and cannot start another; does its pipeline run itself?", run_id=parent
+        )
+    return f"{origin[:_ORIGIN_CHARS_MAX]}.{depth}.{digest_of_parts(parent.encode(), *parts).hex()[:16]}"

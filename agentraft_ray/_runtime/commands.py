@@ -1,0 +1,316 @@
+"""Commands from outside: approve, deny, answer and cancel through the inbox of a run, and retry of a run that has failed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+import uuid
+from collections.abc import Callable, Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._identity import OwnerToken, chain, digest_of_parts
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import Announce, CommandReceived
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import Question, RunAdmitted, RunReopened, abbreviated, encode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.compiled_pipeline import budget_spec
+from agentraft_ray._runtime.run_log import RunLogs, append_entry
+from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreFull, StoreUnavailable
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import FREE
+
+__all__ = [
+    "MAX_ANSWER_CHARS",
+    "answer_command",
+    "approval_command",
+    "asking_run",
+    "cancel_children",
+    "cancel_command",
+    "command_event",
+    "end_children",
+    "end_unattended",
+    "is_undecided",
+    "open_question",
+    "push",
+    "reopen",
+    "wake_command",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+_TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
+MAX_ANSWER_CHARS = 100_000
+
+
+class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
+    kind: str
+    step: int = -1
+    lineage: int = 0
+    output: bytes = b""
+    by: str = ""
+    note: str = ""
+    by_parent: bool = False
+
+
+async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
+    """Put a command into a run's inbox, encrypted as its log is; see `RunStore.push_command`.
+
+    The ancestors of a child run are woken, because they may be suspended until it continues.
+
+    Raises LogCorrupted without the key of the log: the owner of the run accepts no commands from others.
+    """
+    first = await logs.record(run_id, 0)
+    is_pushed = await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
+    if is_pushed and wakes_parent and isinstance(first, RunAdmitted) and first.task.parent:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            await push(logs, first.task.parent, wake_command())
+    return is_pushed
+
+
+def wake_command() -> Command:
+    """Return a command that resumes the steps of a run that are waiting for its child runs."""
+    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(_Body("wake")))
+
+
+def _place(command: Command) -> bytes:
+    return b"command\x00" + command.id.encode()
+
+
+def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
+    """The machine's event for a command; what cannot be read is taken as one without effect, so that it leaves the inbox."""
+    try:
+        body = msgspec.msgpack.decode(cipher.decrypt_blob(run_id, _place(command), command.body), type=_Body)
+    except (msgspec.MsgspecError, ValueError, LogCorrupted):
+        body = _Body("unreadable")
+    return CommandReceived(command.id, body.kind, body.step, body.lineage, body.output, body.by, body.note, body.by_parent)
+
+
+def approval_command(state: RunState, kind: str, step: str, by: str, note: str) -> Command:
+    """Approve or deny what the run waits for now: exactly this output in this lineage, or the running of the step.
+
+    Raises AgentRaftError if the step waits for no decision.
+    """
+    index = state.plan.index_of(step)
+    if index is None:
+        raise AgentRaftError(f"run {state.run_id}: pipeline {state.plan.spec.name!r} has no step {step!r}", step=step)
+    by, note = plain_text(by, _TEXT_CHARS_MAX), plain_text(note, _TEXT_CHARS_MAX)
+    lineage = state.history(index).lineage
+    proposal = state.proposed.get(index)
+    if proposal is not None and proposal.certificate is not None:
+        body = _Body(kind, index, lineage, proposal.output.digest, by, note)
+    elif index in state.ready and state.plan.step(index).approve_before and (index, lineage) not in state.approved_to_run:
+        body = _Body(kind, index, lineage, b"", by, note)
+    else:
+        raise AgentRaftError(f"run {state.run_id}: step {step!r} waits for no approval now; read the run first", step=step)
+    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+
+
+async def asking_run(logs: RunLogs, state: RunState, question: str) -> RunState:
+    """Return the run that asks a question: the given run, or else one of its descendants. `question` is a text or id, or "" for any.
+
+    Raises AgentRaftError if several descendants ask it.
+    """
+    found: list[RunState] = []
+    family = [state]
+    for run in family:
+        if run.finished is not None:
+            continue
+        if _open_questions(run, question):
+            found.append(run)
+        for child in () if found[:1] == [state] else run.children:
+            with contextlib.suppress(RunNotFound, RunExpired):
+                family.append(await logs.fold(child))
+    if len(found) > 1:
+        children = ", ".join(run.run_id for run in found)
+        raise AgentRaftError(
+            f"several child runs of {state.run_id} wait for an answer. Pass question=, or answer each by its id: {children}"
+        )
+    return found[0] if found else state
+
+
+def _open_questions(state: RunState, question: str) -> list[tuple[int, bytes, Question]]:
+    asked = [(step, name, one) for step, questions in state.questions.items() for name, one in questions.items()]
+    return [one for one in asked if not question or question in (one[1].hex(), one[2].text)]
+
+
+def open_question(state: RunState, question: str) -> tuple[int, bytes, Question]:
+    """Return the step, id and record of the open question with this id or text, or of the only one if `question` is "".
+
+    Raises AgentRaftError unless exactly one question matches.
+    """
+    asked, found = _open_questions(state, ""), _open_questions(state, question)
+    if state.finished is not None or not found:
+        raise AgentRaftError(f"run {state.run_id} waits for no {'such ' if question and asked else ''}answer now; read the run first")
+    if len(found) > 1:
+        texts = "; ".join(f"{name.hex()} {abbreviated(one.text, 100)!r}" for _, name, one in found)
+        raise AgentRaftError(f"run {state.run_id} asks several questions; name one by its id: {texts}")
+    return found[0]
+
+
+def answer_command(state: RunState, answer: str, question: str, by: str, *, endorses: str = "") -> Command:
+    """Return the command that answers a question; see `open_question`. With `endorses`, it has that kind and only records a vote.
+
+    Raises AgentRaftError if no step asks the question, or the answer is not allowed.
+    """
+    step, name, asked_for = open_question(state, question)
+    answer = plain_text(answer)
+    if answer not in asked_for.options and (asked_for.options or len(answer) > MAX_ANSWER_CHARS):
+        allowed = f"one of {', '.join(map(repr, asked_for.options))}" if asked_for.options else f"up to {MAX_ANSWER_CHARS:,} characters"
+        raise AgentRaftError(f"run {state.run_id}: the answer to {asked_for.text!r:.200} is {allowed}, not {answer!r:.100}")
+    about = digest_of_parts(name, answer.encode()) if endorses else name
+    body = _Body(endorses or "answer", step, state.history(step).lineage, about, plain_text(by, _TEXT_CHARS_MAX), answer)
+    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+
+
+def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
+    """Return the command that cancels a run in any state. `by_parent` marks the cancellation of a child run whose parent has ended."""
+    body = _Body("cancel", by="its parent" if by_parent else plain_text(by, _TEXT_CHARS_MAX), by_parent=by_parent)
+    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+
+
+async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
+    """Cancel the runs whose parent is about to end, through their inboxes. For those that do not exist yet see `ChildRuns`.
+
+    Raises StoreUnavailable or StoreFull: then the parent has to wait.
+    """
+
+    async def cancel(run_id: str) -> None:
+        try:
+            await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+        except (StoreUnavailable, StoreFull):
+            raise
+        except AgentRaftError as error:
+            _log.warning("run %s was not cancelled with its parent: %s", run_id, error, extra={"run_id": run_id})
+
+    await asyncio.gather(*map(cancel, run_ids))
+
+
+async def end_unattended(
+    logs: RunLogs,
+    owner: str,
+    run_id: str,
+    *,
+    poll_s: float,
+    epoch: int = 0,
+    tell: Callable[[RunState, Announce], None] | None = None,
+) -> bool:
+    """Claim a run for `owner` and let it take its commands without starting anything; whether it has finished now.
+
+    False also where another coordinator works on it: that one finds the commands by itself. `epoch` = the highest known one; `poll_s` =
+    before reading a run again that another process has claimed first. Raises StoreError, RunNotFound.
+    """
+    while True:
+        meta = await logs.meta(run_id)
+        if meta.status == "finished":
+            return True
+        if not await logs.store.inbox(run_id):
+            return False
+        claimed = await logs.claim(run_id, owner, meta, epoch)
+        if claimed.kind is AnswerKind.LEASED:
+            return False
+        if claimed.kind is AnswerKind.FOREIGN:
+            raise logs.refuse_foreign(run_id)
+        if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(logs, run_id, claimed.token, poll_s, tell):
+            await asyncio.sleep(poll_s)
+
+
+async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
+    """Let the child runs that no coordinator is executing take the cancellation from their parent. See `end_unattended`."""
+    for child in parent.children:
+        with contextlib.suppress(RunNotFound):  # it was about to be created
+            await end_unattended(logs, owner, child, poll_s=poll_s)
+
+
+async def _take_commands(
+    logs: RunLogs, run_id: str, token: OwnerToken, poll_s: float, tell: Callable[[RunState, Announce], None] | None
+) -> bool:
+    """Whether the effect of the commands is in the log; False if another owner has taken the run from us, who claimed it as `token`."""
+    state = await logs.fold(run_id)
+    if state.token != token:
+        return False
+    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=tell is not None)
+    for command in await logs.store.inbox(run_id):
+        machine.feed(command_event(run_id, command, logs.cipher), time.time())
+    ready = machine.take_ready()
+    if ready is None:
+        return True
+    if state.finished is not None:
+        await cancel_children(logs, state.children)
+        await end_children(logs, token.owner, state, poll_s=poll_s)
+    answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
+    if answer.kind is not AnswerKind.APPENDED:
+        return False
+    for asked in ready.commands:
+        if tell is not None and isinstance(asked, Announce):
+            tell(state, asked)
+    return True
+
+
+_BY_CHARS_MAX = 200
+
+
+async def reopen(logs: RunLogs, run_id: str, *, budget: Budget | None = None, by: str = "", anew: bool = True, fresh: bool = False) -> None:
+    """Reopen a failed or cancelled run, so that it can be resumed. Its committed steps stay; `anew`: those that failed get fresh retries.
+
+    With `fresh`, no recorded call is replayed.
+
+    What the run has spent counts on; a limit that `budget` gives replaces the run's, the others stay. Raises AgentRaftError for a run that
+    succeeded, runs or waits, RunNotFound, RunExpired.
+    """
+    while True:
+        state = await logs.fold(run_id)
+        _refuse_unfailed(state)
+        owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
+        record = RunReopened(
+            owner.epoch,
+            owner.owner,
+            time.time(),
+            state.to_begin_anew() if anew else (),
+            None if budget is None else _raised(state.plan.policies.budget, budget_spec(budget)),
+            plain_text(by, _BY_CHARS_MAX),
+            fresh,
+        )
+        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
+        head = chain(state.head, stored)
+        entry = AppendEntry(run_id, owner, head, state.index, state.head, (stored,), head, state.token, status="parked", reopens=True)
+        answer = await logs.store.append(entry)
+        if answer.kind is AnswerKind.APPENDED:
+            return
+        if answer.kind is AnswerKind.FOREIGN:
+            raise logs.refuse_foreign(run_id)
+        if answer.kind is AnswerKind.FINISHED:  # all but the tombstone has expired just now
+            raise RunExpired(f"run {run_id!r} has expired; use a new run id to run it again", run_id=run_id, outcome="")
+
+
+def is_undecided(state: RunState, step: str) -> bool:
+    """Whether the run has failed because no one was asked about an output of the step, which can still be decided."""
+    index = state.plan.index_of(step)
+    error = None if state.finished is None else state.finished.error
+    return error is not None and error.kind == "OutputUndecided" and index in state.proposed
+
+
+def _raised(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
+    if present is None:
+        return given
+    names = ("attempts", "tokens", "usd", "seconds")
+    changed = {name: value for name in names if (value := getattr(given, name)) is not None}
+    return replace(present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve)
+
+
+def _refuse_unfailed(state: RunState) -> None:
+    run_id, finished = state.run_id, state.finished
+    if finished is None and state.parked is not None:
+        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
+        raise AgentRaftError(f"run {run_id} has not failed: it waits for {waits}. Resume it instead", run_id=run_id)
+    if finished is None:
+        raise AgentRaftError(f"run {run_id} has not failed: it is running", run_id=run_id)
+    if finished.outcome == "succeeded":
+        raise AgentRaftError(f"run {run_id} has succeeded; fork it to do a part of it again", run_id=run_id)

@@ -1,0 +1,373 @@
+"""What `wrap` makes of a pipeline and its settings: everything that a process needs to host its runs, except a store and a clock."""
+
+from __future__ import annotations
+
+import inspect
+import time
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, Protocol, cast
+
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
+from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._runtime.outputs import OutputType, output_types
+from agentraft_ray._runtime.sanitize import checked_verdict
+from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
+from agentraft_ray.errors import InvalidConfig, InvalidPipeline
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price, RetryPolicy
+from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
+from agentraft_ray.taxonomy import VerificationResult
+from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.trace import Redact
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import StepVerifier
+from agentraft_ray.verifier.vllm._settings import EngineSettings
+
+__all__ = [
+    "ROLLBACK_DEPTH",
+    "CompiledPipeline",
+    "HostedPipeline",
+    "HostedStep",
+    "RunSettings",
+    "StepFunction",
+    "budget_spec",
+    "compile_pipeline",
+    "plan_of_pipeline",
+]
+
+ROLLBACK_DEPTH = 3
+_MAX_INLINE_BYTES = 64 * 1024  # a larger output is stored as a blob, and its record holds the digest
+_VERIFIER_HOLD_S = 5.0  # a step waits through a shorter pause of its verifier without a record in the log
+_NO_VERDICT = VerificationResult.fault("there was no verdict yet")
+_warned: set[str] = set()
+_HOW_TO_MEASURE = (
+    "measure it with `python -m agentraft_ray.verifier.calibration CASES --out FILE`, and pass"
+    " LLMVerifier(calibration=Calibration.load(FILE))"
+)
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """The settings of `wrap` that are plain data, hence the same in every process; it documents them."""
+
+    retry: RetryPolicy = field(default_factory=RetryPolicy)
+    failure_threshold: int = 5
+    cooldown_seconds: float = 30.0
+    rollback_on_failure: bool = True
+    on_breaker_open: OnBreakerOpen = "park"
+    budget: Budget | None = None
+    require_model: bool = False
+    require_calibration: FreshCalibration | None = None
+    max_rollback_depth: int = ROLLBACK_DEPTH
+    rollback_on_exhaustion: bool = False
+    limits: Limits = field(default_factory=Limits)
+    keep_rejected: bool = False
+    on_undecided: OnUndecided | None = None  # as the pipeline says
+    outage_timeout_s: float = 900.0
+    prices: dict[str, Price] = field(default_factory=dict)
+    redact: Any = None  # a `Redact` function or its import path; an encoded definition holds only a path
+
+
+@dataclass(frozen=True, slots=True)
+class StepFunction:
+    """What it takes to run a step. `is_async`: it runs on the event loop. `votes`: each call is one of several samples."""
+
+    fn: Callable[[StepContext], Any]
+    output_type: OutputType
+    is_async: bool
+    votes: bool
+
+
+def _is_async(fn: Callable[..., Any]) -> bool:
+    while isinstance(fn, partial):
+        fn = fn.func
+    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:  # also a proxy of such a function
+        return True
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(getattr(fn, "__call__", None))  # noqa: B004
+
+
+@dataclass(frozen=True)
+class CompiledPipeline:
+    """A pipeline with its verifier and policies. `plain` is the plain breaker where the user passed one, `calibrated` what the
+    calibrations of models must be that judge HIGH steps. `definition` = the bytes that it was loaded from, b"" where it was made here."""
+
+    pipeline: Pipeline
+    plan: Plan
+    verifier: Verifier
+    limits: Limits
+    policy: BreakerPolicy
+    plain: CircuitBreaker | None = None
+    calibrated: FreshCalibration | None = None
+    definition: bytes = field(default=b"", repr=False)
+    prices: dict[str, Price] = field(default_factory=dict, repr=False)
+    redact: Redact | None = field(default=None, repr=False)
+
+    @property
+    def child_settings(self) -> RunSettings:
+        """The settings that child runs inherit."""
+        return RunSettings(limits=self.limits, prices=self.prices, redact=self.redact)
+
+    @cached_property
+    def functions(self) -> tuple[StepFunction, ...]:
+        """Those of the pipeline's block; step `n` has ``functions[n % plan.width]``."""
+        pairs = zip(self.pipeline.block, self.output_types, strict=True)
+        return tuple(
+            StepFunction(cast("Callable[[StepContext], Any]", step.fn), output, _is_async(step.fn), step.vote is not None)
+            for step, output in pairs
+        )
+
+    @cached_property
+    def verifiers(self) -> tuple[Verifier, ...]:
+        """What judges each step of the block: the pipeline's verifier, together with the step's own where it has one."""
+        return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
+
+    def verifier_of(self, step: int) -> Verifier:
+        """What judges the step at this position of the pipeline."""
+        return self.verifiers[step % len(self.verifiers)]
+
+    @property
+    def own_verifiers(self) -> tuple[Verifier, ...]:
+        """The verifiers that steps have of their own."""
+        return tuple(step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier))
+
+    @property
+    def engines(self) -> tuple[EngineSettings, ...]:
+        """The engines of local models that its verifiers ask."""
+        return tuple(dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines()))
+
+    @cached_property
+    def identity(self) -> bytes:
+        """What processes call it among themselves. The plan's fingerprint is the same for pipelines that differ in their code alone."""
+        return digest_of_parts(self.plan.fingerprint, self.definition) if self.definition else self.plan.fingerprint
+
+    def uncalibrated(self, step: int, now: float) -> str | None:
+        """Why the verifier may not judge a step at `now`; None if it may."""
+        if self.calibrated is None or self.pipeline.step_at(step).criticality is not Criticality.HIGH:
+            return None
+        return _lack(self.verifier_of(step), self.calibrated, now)
+
+    @cached_property
+    def output_types(self) -> list[OutputType]:
+        """What each step of the block declares that it returns."""
+        return output_types(self.pipeline)
+
+
+def compile_pipeline(
+    pipeline: Pipeline, verifier: Verifier, settings: RunSettings, plain: CircuitBreaker | None = None
+) -> CompiledPipeline:
+    """Put a pipeline, its verifier and the settings together. Raises InvalidConfig, InvalidPipeline."""
+    verifiers = {step.name: _verifier_of(step, verifier) for step in pipeline.block}
+    high = {step.name: verifiers[step.name] for step in pipeline.block if step.criticality is Criticality.HIGH}
+    _check_models(high, settings.require_model or settings.require_calibration is not None)
+    if settings.require_calibration is not None:
+        _check_calibrations(high, settings.require_calibration)
+    _check_outputs(pipeline)
+    policy = BreakerPolicy(failure_threshold=settings.failure_threshold, cooldown_s=settings.cooldown_seconds)
+    plan = plan_of_pipeline(pipeline, verifier, settings)
+    return CompiledPipeline(
+        pipeline,
+        plan,
+        verifier,
+        settings.limits,
+        policy,
+        plain,
+        settings.require_calibration,
+        prices=settings.prices,
+        redact=_redact_of(settings),
+    )
+
+
+def _redact_of(settings: RunSettings) -> Redact | None:
+    redact = import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
+    if redact is not None and (not callable(redact) or _is_async(redact)):
+        raise InvalidConfig(f"redact must be a synchronous function of a call's name and arguments, got {redact!r:.100}")
+    return cast("Redact | None", redact)
+
+
+def _verifier_of(step: Step, general: Verifier) -> Verifier:
+    own = step.verifier
+    if own is None:
+        return general
+    if not isinstance(own, Verifier):
+        kind = own.__name__ if isinstance(own, type) else type(own).__name__
+        raise InvalidConfig(f"step {step.name!r}: verifier must be a Verifier, not {kind}; CallableVerifier makes one of a function")
+    return StepVerifier(general, own)
+
+
+def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:
+    """The plan that a pipeline and its settings make: what the protocol sees of them."""
+    retry, budget, limits = settings.retry, settings.budget, settings.limits
+    if settings.max_rollback_depth < 0:
+        raise InvalidConfig(f"max_rollback_depth={settings.max_rollback_depth} must not be negative; 0 switches deep rollback off")
+    if settings.on_breaker_open not in {"park", "fail"}:
+        raise InvalidConfig(f"on_breaker_open={settings.on_breaker_open!r} is unknown; use 'park' or 'fail'")
+    if not 0 <= settings.outage_timeout_s < float("inf"):
+        raise InvalidConfig(f"outage_timeout_s={settings.outage_timeout_s!r} must be a number of seconds from 0 up")
+    on_undecided = settings.on_undecided or pipeline.on_undecided
+    if on_undecided not in {"ask", "fail"}:
+        raise InvalidConfig(f"on_undecided={on_undecided!r} is unknown; use 'ask' or 'fail'")
+    steps = []
+    for position, (step, output) in enumerate(zip(pipeline.block, output_types(pipeline), strict=True)):
+        parents = pipeline.parents(position) if pipeline.repeats == 1 else ((position - 1,) if position else ())
+        steps.append(
+            StepSpec(
+                step.name,
+                parents,
+                step.goal or "",
+                step.criticality.value,
+                retry.max_retries if step.max_retries is None else step.max_retries,
+                step.max_errors,
+                step.timeout_s,
+                "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
+                step.approve_before,
+                step.vote.margin if step.vote else 0,
+                step.vote.max_samples if step.vote else 0,
+                step.version,
+                output.schema,
+            )
+        )
+    has_own = any(step.verifier is not None for step in pipeline.block)
+    policies = Policies(
+        verifier.identity,
+        retry.base_delay,
+        retry.max_delay,
+        settings.rollback_on_failure,
+        settings.max_rollback_depth,
+        limits.max_rollbacks,
+        settings.rollback_on_exhaustion,
+        settings.on_breaker_open,
+        True,
+        None if budget is None else budget_spec(budget),
+        limits.max_worker_losses,
+        limits.max_claims,
+        limits.max_verifier_faults,
+        limits.verifier_retry_delay_s,
+        limits.verifier_timeout_s,
+        _MAX_INLINE_BYTES,
+        host_times_steps=True,
+        verifier_hold_s=_VERIFIER_HOLD_S,
+        keep_rejected=settings.keep_rejected,
+        step_verifiers=tuple(step.verifier.identity if step.verifier else "" for step in pipeline.block) if has_own else (),
+        on_undecided=on_undecided,
+        outage_timeout_s=settings.outage_timeout_s,
+        redacts=settings.redact is not None,
+    )
+    try:
+        spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)
+        fingerprint_of(spec)  # here, where what cannot be stored is the caller's mistake
+        return plan_of(spec)
+    except UnicodeEncodeError as error:
+        raise InvalidPipeline(f"pipeline {pipeline.name!r}: its name, a goal or a version holds a lone surrogate: {error}") from None
+
+
+def budget_spec(budget: Budget) -> BudgetSpec:
+    """A budget as logs hold it. Raises InvalidConfig for something else."""
+    if not isinstance(budget, Budget):
+        raise InvalidConfig(f"budget must be a Budget, not {budget!r:.100}; write Budget(attempts=20), for instance")
+    reserve = (budget.reserve.tokens, budget.reserve.usd, budget.reserve.seconds)
+    return BudgetSpec(budget.attempts, budget.tokens, budget.usd, budget.seconds, reserve)
+
+
+def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) -> None:
+    for verifier in high.values():
+        lack = _lack(verifier, wanted, time.time())
+        if lack is not None:
+            raise InvalidConfig(f"HIGH steps ({_some(high)}) are to be judged by calibrated models only: {lack}")
+
+
+def _lack(verifier: Verifier, wanted: FreshCalibration, now: float) -> str | None:
+    """What the calibrations of a verifier lack, in words that say what to do."""
+    for calibration in verifier.calibrations(Criticality.HIGH):
+        flaw = f"{verifier.name} has a model without one" if calibration is None else calibration.flaw(wanted, now)
+        if flaw is not None:
+            who = "" if calibration is None else f"the calibration of {calibration.verifier} "
+            return f"{who}{flaw}; {_HOW_TO_MEASURE}"
+    return None
+
+
+def _check_outputs(pipeline: Pipeline) -> None:
+    """Say before anything runs what later steps will not get."""
+    for output in output_types(pipeline):
+        what = f"step {output.step!r}: {output.unkept}"
+        if output.unkept and what not in _warned:
+            _warned.add(what)
+            warnings.warn(f"{what}; return plain data, a dataclass or a pydantic model (docs/values.md)", stacklevel=4)
+
+
+def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
+    unseen = [name for name, verifier in high.items() if not verifier.uses_model(Criticality.HIGH)]
+    if not unseen:
+        return
+    what = f"HIGH steps ({_some(unseen)}) are judged by rules alone: no model verifier is configured"
+    if require_model:
+        raise InvalidConfig(f"{what}; pass verifier=TieredVerifier(l2=...) or set a provider's key")
+    if "high" not in _warned:
+        _warned.add("high")
+        warnings.warn(f"{what}; their certificates say so", stacklevel=4)
+
+
+def _some(names: Iterable[str]) -> str:
+    return ", ".join(islice(names, 5))
+
+
+class Breakers(Protocol):
+    """The breakers of one policy. None from `acquire`: the breaker itself is asked, and answers later with an event."""
+
+    def acquire(self, command: AcquirePermit, run_id: str, now: float) -> PermitGranted | PermitDenied | None: ...
+
+    def settle(self, permit: object, outcome: str, now: float, /) -> None: ...
+
+    def shut(self, scope: str, for_s: float) -> None: ...
+
+
+@dataclass(slots=True)
+class HostedStep:
+    """What all runs share of one step of a pipeline's block, in one process.
+
+    `instant_verifier` is None where a user's function decides about approval, which only a verifier's process calls. `has_returned` and
+    `was_judged` say that what the step and its verifier need is really there. `seconds` = how long the step takes: its latest time, or
+    half of the estimate before if that is more.
+    """
+
+    output_type: OutputType
+    instant_verifier: Verifier | None
+    has_returned: bool = False
+    was_judged: bool = False
+    seconds: float = 1.0
+
+
+class HostedPipeline:
+    """What all runs of one pipeline share in one process. The host sets `breakers` before the first run starts.
+
+    Step `n` is ``block[n % width]``.
+    """
+
+    breakers: Breakers
+
+    def __init__(self, compiled: CompiledPipeline) -> None:
+        self.compiled = compiled
+        self.plan = compiled.plan
+        self.fingerprint = compiled.plan.fingerprint
+        self.identity = compiled.identity
+        self.counter = counter_of(compiled.plan)
+        self.steps = compiled.pipeline.steps
+        self.width = compiled.plan.width
+        self.block = [
+            HostedStep(output_type, None if callable(step.needs_approval) else verifier)
+            for step, output_type, verifier in zip(compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True)
+        ]
+        self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)  # fixed rules answer with one shared verdict
+
+    def checked(self, result: object) -> VerificationResult:
+        """A verdict that fits a log and says who gave it; what makes no sense is a verifier fault."""
+        if self._last_checked[0] is result:
+            return self._last_checked[1]
+        verdict = checked_verdict(result, self.compiled.verifier.name)
+        if isinstance(result, VerificationResult) and type(result.evidence) is tuple:
+            self._last_checked = (result, verdict)
+        return verdict

@@ -1,0 +1,235 @@
+"""The executor of one process.
+
+The port, `Executor`, is in `scheduler.py`; the executor of a cluster is `actors/remote_executor.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+
+from agentraft_ray._protocol.messages import (
+    AnyEvent,
+    Call,
+    CallAcknowledged,
+    InnerCall,
+    RunStep,
+    StepCalled,
+    StepRaised,
+    StepReturned,
+    VerdictReturned,
+    Verify,
+)
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import (
+    CallRecorded,
+)
+from agentraft_ray._runtime.child_runs import ChildRuns
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray._runtime.judging import RunningVerdict, judge
+from agentraft_ray._runtime.local_breakers import LocalBreakers
+from agentraft_ray._runtime.managed_run import ManagedRun
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.step_runner import Job, RunningStep, StepRunner, TaskPool
+from agentraft_ray.errors import (
+    AgentRaftError,
+)
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
+
+__all__ = ["LocalExecutor", "LocalPipeline", "LocalRun"]
+
+_MAX_ADVANCED_TOGETHER = 32
+
+
+class LocalPipeline(HostedPipeline):
+    """A pipeline whose steps run in this process, with the threads and child runs that it has on one event loop."""
+
+    def __init__(self, compiled: CompiledPipeline, breakers: LocalBreakers, runner: StepRunner, children: ChildRuns) -> None:
+        super().__init__(compiled)
+        self.breakers = breakers
+        self.runner = runner
+        self.children = children
+        self.standings = breakers.standings
+
+
+LocalRun = ManagedRun[LocalPipeline]
+
+
+class _Call(Job):
+    """A step or a verdict in progress here."""
+
+    __slots__ = ("command", "executor", "run")
+
+    def __init__(self, run: LocalRun, command: RunStep | Verify, executor: LocalExecutor) -> None:
+        Job.__init__(self, run.context)
+        self.run = run
+        self.command = command
+        self.executor = executor
+
+    def answered(self, answer: AnyEvent | BaseException) -> None:
+        self.run.calls.pop(self.command.call.number, None)
+        if not isinstance(answer, BaseException):
+            self.executor.answered(self.run, answer, self.command.step)
+        elif isinstance(answer, Exception):
+            self.executor.manager.interrupt(self.run, answer)
+
+    def recorder(self) -> LocalRecorder:
+        """See `StepHost`."""
+        return self.executor.recorder(self)
+
+    def stop(self, running: RunningStep) -> None:
+        """See `StepHost`."""
+        self.executor.end(self, running)
+
+
+class LocalRecorder:
+    """The `Recorder` of a step in this process."""
+
+    __slots__ = ("_call", "_manager", "_run")
+
+    def __init__(self, run: LocalRun, call: Call, manager: RunManager[LocalPipeline]) -> None:
+        self._run = run
+        self._call = call
+        self._manager = manager
+
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
+        """See `Recorder`."""
+        done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
+        self._manager.appends.after(self._manager.scheduler.record, self._run, StepCalled(self._call, 0, made, cost, sequence), done)
+        return await done
+
+    async def recorded(self, position: int) -> CallRecorded:
+        """See `Recorder`."""
+        return await self._run.outputs.fetch_call(position)
+
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+        """See `Recorder`."""
+        return await self._run.hosted.children.run(pipeline, task, run_id, budget, self._run.run_id, retries=retries)
+
+
+class LocalExecutor:
+    """Runs the steps and verifiers of a manager's runs on the event loop and in the threads of this process."""
+
+    def __init__(self, manager: RunManager[LocalPipeline]) -> None:
+        self.manager = manager
+        self._fed = 0  # answers since the runs last advanced
+        self.pool = TaskPool(self)
+
+    def answered(self, run: LocalRun, event: AnyEvent, step: int) -> None:
+        """Pass an answer to the scheduler. While other steps are about to start, several runs advance together."""
+        self.manager.scheduler.feed(run, event, step)
+        self._fed += 1
+        if self._fed >= _MAX_ADVANCED_TOGETHER or not self.pool.queued or run.calls:  # its other calls may have to be cancelled
+            self._advance()
+        elif self._fed == 1:
+            asyncio.get_running_loop().call_soon(self._advance)
+
+    def _advance(self) -> None:
+        self._fed = 0
+        self.manager.appends.after(self.manager.scheduler.advance)
+
+    # --- the port ------------------------------------------------------------------------------------------------------------
+
+    def run_step(self, run: LocalRun, command: RunStep | Verify) -> None:
+        """See `Executor`."""
+        call = run.calls[command.call.number] = _Call(run, command, self)
+        self.pool.add(call)
+        self.pool.go()
+
+    verify = run_step
+
+    def cancel(self, run: LocalRun, number: int) -> AnyEvent | None:
+        """See `Executor`."""
+        call: _Call | None = run.calls.pop(number, None)
+        if call is None or call.is_settled:
+            return None
+        running = call.running
+        call.is_settled = True
+        self._stop(call)
+        event: AnyEvent | None = None if running is None else running.called_off()
+        return event
+
+    def spent(self, run: LocalRun) -> Cost:
+        """See `Executor`."""
+        return sum((call.running.bill() for call in run.calls.values() if call.running is not None), FREE)
+
+    # --- one call ------------------------------------------------------------------------------------------------------------
+
+    def begin(self, call: _Call) -> Awaitable[AnyEvent]:
+        """See `JobHost`."""
+        return self._step(call, call.command) if isinstance(call.command, RunStep) else self._verdict(call, call.command)
+
+    def waits(self, call: _Call) -> None:
+        """See `JobHost`."""
+        running = call.running
+        if isinstance(running, RunningStep) and running.is_async:
+            running.watch_timeout()
+
+    def reply(self, call: _Call, done: AnyEvent) -> AnyEvent:
+        """See `JobHost`. Work that continued after it was cancelled is reported, too: the run books its cost since."""
+        if call.is_settled:
+            self.answered(call.run, done, call.command.step)
+        return done
+
+    def failed(self, call: _Call, error: BaseException) -> AnyEvent | BaseException:
+        """See `JobHost`."""
+        command, running = call.command, call.running
+        if isinstance(error, AgentRaftError) or running is None or call.run.is_cancelled:
+            return error
+        if isinstance(running, RunningVerdict):
+            fault = VerificationResult.fault("the verifier was cancelled", cost=running.bill())
+            return VerdictReturned(command.call, fault)
+        event: StepRaised = running.raised(error)
+        return event
+
+    def name(self, call: _Call) -> str:
+        """See `JobHost`."""
+        step = call.run.hosted.plan.name(call.command.step)
+        return f"{'step' if isinstance(call.command, RunStep) else 'the verifier at step'} {step!r} of run {call.run.run_id}"
+
+    def _stop(self, call: _Call) -> None:
+        task = self.pool.stop(call)
+        if task is not None:
+            call.run.stopping.append(task)
+
+    def recorder(self, call: _Call) -> LocalRecorder:
+        """The way from a step to its run."""
+        return LocalRecorder(call.run, call.command.call, self.manager)
+
+    def end(self, call: _Call, running: RunningStep) -> None:
+        """The step has timed out, or waits for people: tell its run, and stop the step if possible."""
+        if not call.is_settled:
+            self._stop(call)
+            call.settle(running.ended())
+
+    async def _step(self, call: _Call, command: RunStep) -> AnyEvent:
+        run, step = call.run, command.step
+        if self.manager.may_be_taken_over(run):
+            await self.manager.confirm_ownership(run)
+        parents = run.hosted.plan.parents(step)
+        near = run.outputs.at_hand(parents) or await run.outputs.fetch(parents)  # read before the step would block the loop
+        running = call.running = run.hosted.runner.prepare(
+            command, run.hosted.compiled, run.run_id, run.state.task, run.outputs, near, call
+        )
+        work: Awaitable[StepReturned | StepRaised] = running.run()
+        if run.trace is not None:
+            run.trace.dispatched(command)
+            work = run.trace.within(command, work)
+        event = await work
+        if run.hosted.counter is not None:
+            run.hosted.counter.ran(step, event.cost.seconds)
+        return event
+
+    async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
+        run = call.run
+        running = call.running = RunningVerdict(command.call, command.allowance)
+        work = judge(run.hosted, run.outputs, command, running.spending)
+        if run.trace is not None:
+            run.trace.asked(command)
+            work = run.trace.within(command, work)
+        event = running.returned(await work)
+        if run.hosted.counter is not None:
+            run.hosted.counter.took(command.step, event.seconds)
+        return event

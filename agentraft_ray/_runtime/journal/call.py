@@ -1,0 +1,354 @@
+"""The description of a call, and how it runs, is recorded and is replayed."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray._outages import Outage
+from agentraft_ray._protocol.messages import InnerCall
+from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
+from agentraft_ray._runtime.journal.bridges import Bridge
+from agentraft_ray._runtime.journal.execution import Backoff, Execution
+from agentraft_ray._runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
+from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport, TraceSpec, encode_view, tolerating_errors
+from agentraft_ray._runtime.journal.scopes import Scope, current_scope
+from agentraft_ray._runtime.outputs import AncestorOutputs, OutputType, PastType
+from agentraft_ray._runtime.sanitize import described, misfit_verdict, plain_text
+from agentraft_ray._tracebacks import brief
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.errors import ActionBlocked, CallFailed, CallRejected, OutputMismatch, PayloadTooLarge
+from agentraft_ray.pipeline import Step, StepContext
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
+
+__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
+
+_MAX_ERROR_CHARS = 4_000
+_FAILURES: dict[str, type[CallFailed]] = {kind.__name__: kind for kind in (CallRejected, ActionBlocked)}
+
+
+class TrackedState(Protocol):
+    """State outside the journal that a call may change, such as an agent's dependencies."""
+
+    def capture(self) -> bytes | None:
+        """Return a snapshot if the state has changed since the previous snapshot."""
+
+    def restore(self, data: bytes) -> None:
+        """Apply a snapshot."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallSpec:
+    """Describes a call.
+
+    Attributes:
+        name: The name in logs and errors.
+        fn: The sync or async function, with its arguments bound.
+        arguments: The digest of those arguments.
+        output_type: The declared type of the result, or None for plain data.
+        verify: The verifier that must pass the result.
+        timeout_s: The limit for each run of `fn`, in seconds.
+        waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as an error.
+        passthrough: Exceptions that a framework uses to leave a call that it will enter again. They are not outcomes.
+        state: The state that is recorded with the outcome and restored on replay.
+        trace: How the call appears in the trace of the step, or None if it is internal to an adapter.
+    """
+
+    name: str
+    fn: Callable[..., Any]
+    arguments: bytes = b""
+    output_type: OutputType | None = None
+    verify: Verifier | None = None
+    timeout_s: float | None = None
+    waits_for_outage: bool = True
+    passthrough: tuple[type[BaseException], ...] = ()
+    state: TrackedState | None = None
+    trace: TraceSpec | None = None
+
+    @property
+    def public_name(self) -> str:
+        """The name for log lines. The `name` of a question or of a tool's effect contains its text or arguments."""
+        return self.name if self.trace is None or self.trace.kind in ("tool", "model") else self.trace.name
+
+
+class CallOutcome(NamedTuple):
+    """The encoded result of a call or, if `error` is set, its encoded exception. `cause` is the exception itself if it was just raised."""
+
+    data: bytes
+    error: ErrorInfo | None = None
+    state: bytes | None = None
+    outage: Outage | None = None
+    cause: Exception | None = None
+
+    @classmethod
+    def of(cls, record: CallRecorded) -> CallOutcome:
+        """Return the outcome in a record that includes its output."""
+        assert record.output is not None
+        assert record.output.data is not None
+        if record.error is None:
+            return cls(record.output.data, None, record.state)
+        cause, outage = decode_failure(record.output.data)
+        return cls(record.output.data, record.error, record.state, outage, cause)
+
+
+class StepCall:
+    """One call of a step. Subclasses change how a new outcome is produced.
+
+    Args:
+        finished: The outcomes of the calls that have finished inside calls that are still open, by the path of the enclosing call and then
+            by their own path. An enclosing function that runs again after an outage receives them again.
+    """
+
+    def __init__(
+        self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, CallOutcome]]
+    ) -> None:
+        self.execution = execution
+        self.bridge = bridge
+        self.scope = scope
+        self.spec = spec
+        self.is_cancelled = False
+        self.covers_effect = False  # its recorded outcome is, or encloses, an effect
+        self.details: CallDetails | None = None  # set unless the call is replayed or internal
+        self._finished = finished
+        self._began = time.perf_counter()
+
+    async def result(self) -> Any:
+        """Return the result of the call, from the journal if it is there. Raises CallFailed."""
+        execution, scope = self.execution, self.scope
+        outermost = next((outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope)
+        siblings = self._finished.setdefault(outermost, {})
+        try:
+            with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
+                outcome = siblings.get(scope.path) or await self._replayed() or await self._produced()
+        finally:
+            self._finished.pop(scope, None)
+        if outcome.outage is None:
+            siblings[scope.path] = outcome
+        return self._unwrap(outcome)
+
+    async def produce(self) -> CallOutcome:
+        """Run the function, record its outcome, and return that outcome when it is due."""
+        spec, backoff = self.spec, Backoff()
+        if self.execution.is_budget_spent:
+            await self.bridge.on_host(self.execution.request(InnerCall(b"", "call", "began", spec.name, spec.arguments)))
+        while True:
+            outcome = await self.attempt(spec.fn)
+            if outcome.outage is None or not outcome.outage.is_harmless or not spec.waits_for_outage:
+                break
+            await self.wait_out(outcome, backoff)
+        verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""
+        event = InnerCall(
+            b"", "call", "ended", spec.name, spec.arguments, outcome.data, outcome.error, verifier, self.seconds, state=outcome.state
+        )
+        await self.deliver(event)
+        return outcome
+
+    def cancellation(self) -> InnerCall:
+        """Return the event that records the cancellation of this call."""
+        return self.traced(InnerCall(b"", "call", "cancelled", self.spec.name, self.spec.arguments, seconds=self.seconds))
+
+    def traced(self, event: InnerCall) -> InnerCall:
+        """Return `event` with the fields that the trace shows."""
+        details = self.details and replace(self.details, cost=self.scope.cost or FREE)
+        return replace(event, details=details, is_generated=self.scope.is_generated)
+
+    @property
+    def seconds(self) -> float:
+        """The time since the call was made."""
+        return time.perf_counter() - self._began
+
+    async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
+        """Run `fn` once inside this call's scope, and return its outcome."""
+        spec = self.spec
+        self.scope.restart()
+        token = current_scope.set(self.scope)
+        try:
+            with self.execution.running(self.scope):
+                output = await self.bridge.call(fn, spec.timeout_s)
+                outcome = CallOutcome(self.encode(output))
+                if spec.verify is not None:
+                    await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
+        except spec.passthrough:
+            raise
+        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+            output, outcome = None, self.failed(error)
+        finally:
+            current_scope.reset(token)
+        self._describe(output, outcome)
+        if outcome.error is None:
+            self.execution.note_success(spec.public_name, is_live=True)
+        return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
+
+    def charge(self, cost: Cost, scope: Scope | None) -> None:
+        """Charge usage to the step, and attribute it to `scope` or to no call."""
+        token = current_scope.set(scope)
+        self.execution.host.ctx.add_cost(cost)
+        current_scope.reset(token)
+
+    def encode(self, output: Any) -> bytes:
+        """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
+        data, limit = encode_output(output, self.spec.output_type), self.execution.limits.max_payload_bytes
+        if len(data) > limit:
+            raise PayloadTooLarge(
+                f"the result of {self.spec.name!r} must be at most {limit:,} bytes, got {len(data):,}. "
+                "Store it elsewhere and return a reference.",
+                step=self.execution.host.ctx.step_name,
+                size_bytes=len(data),
+                limit_bytes=limit,
+            )
+        return data
+
+    def failed(self, error: Exception) -> CallOutcome:
+        """Return the outcome for an exception of the function."""
+        name, outage = self.spec.name, self.execution.outage_in(error)
+        if isinstance(error, CallRejected):
+            info = ErrorInfo(CallRejected.__name__, str(error), error.fields)
+        else:
+            info = ErrorInfo(CallFailed.__name__, f"{name!r} failed: {described(error)}", {"call": name, "kind": type(error).__name__})
+        return CallOutcome(encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)), info, None, outage, error)
+
+    async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
+        """Wait until the function may run again after an outage.
+
+        The step is suspended instead if only a replay can repeat the function exactly: it has changed tracked state, or its own calls
+        have overlapped or were cancelled.
+        """
+        assert outcome.cause is not None
+        assert outcome.outage is not None
+        in_place = backoff if self.scope.is_sequential and not outcome.state else None
+        await self.bridge.on_host(self.execution.wait_out(self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place))
+
+    async def deliver(self, event: InnerCall) -> None:
+        """Record the outcome of this call, and return when step code may see it."""
+        execution = self.execution
+        reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
+        is_in_effect = any(outer.is_effect for outer in self.scope.lineage() if outer is not self.scope)
+        if (reply is None or execution.is_closed) and not is_in_effect:  # an effect in flight outlives its attempt
+            await self.bridge.on_host(execution.stop())
+
+    async def restore(self, outcome: CallOutcome) -> None:
+        """Apply the state that was recorded with an outcome."""
+        state, snapshot = self.spec.state, outcome.state
+        if state is not None and snapshot is not None:
+            await self._guarded(lambda: state.restore(snapshot))
+
+    def _describe(self, output: Any, outcome: CallOutcome) -> None:
+        """Add the view of the function's result, or the text of its error, to `details`."""
+        trace = self.spec.trace
+        if trace is None or self.details is None:
+            return
+        view, text = None, ""
+        if outcome.cause is not None:
+            report = outcome.cause.text() if isinstance(outcome.cause, ToolReport) else brief(outcome.cause, _MAX_ERROR_CHARS)
+            if report is None:
+                self.details = None
+                return
+            text = report
+        elif trace.result is not None:
+            shown = None
+            with tolerating_errors(trace.name):
+                shown = trace.result(output)
+            view, text = (None, shown.text or "error") if isinstance(shown, ErrorResult) else (encode_view(shown, outcome.data), "")
+        self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
+
+    async def _produced(self) -> CallOutcome:
+        execution, trace = self.execution, self.spec.trace
+        if trace is not None:
+            arguments = execution.arguments.encode(trace.name, trace.arguments())
+            self.details, self.scope.cost = CallDetails(trace.kind, trace.name, arguments, sample=execution.host.ctx.sample), FREE
+            if trace.kind == "model":
+                self.scope.mark_generated()
+        try:
+            return await self.produce()
+        except asyncio.CancelledError as error:
+            self.is_cancelled = True
+            if not self.execution.is_closed:
+                await self.bridge.on_host(self.execution.deliver_cancellation(self.scope, self.cancellation(), error))
+            raise
+
+    async def _replayed(self) -> CallOutcome | None:
+        execution = self.execution
+        record = await self.bridge.on_host(execution.replay(self.scope.path)) if execution.is_recorded(self.scope.path) else None
+        if record is None:
+            return None
+        if record.is_generated:
+            self.scope.mark_generated()
+        if self.covers_effect:
+            execution.pin_open_calls(self.scope)
+        outcome = CallOutcome.of(record)
+        await self.restore(outcome)
+        return outcome
+
+    async def _guarded(self, action: Callable[[], Any]) -> Any:
+        """Run an action on tracked state. If it fails, the step fails, because a framework would show the error to its model."""
+        try:
+            return action()
+        except Exception as error:  # noqa: BLE001 - the error ends the attempt
+            return await self.bridge.on_host(self.execution.abort_with(error))
+
+    def _unwrap(self, outcome: CallOutcome) -> Any:
+        if outcome.error is None:
+            self.execution.note_success(self.spec.public_name, is_live=False)
+            return decode_output(outcome.data, PastType(self.spec.output_type))
+        kind = _FAILURES.get(outcome.error.kind, CallFailed)
+        failure = kind(outcome.error.message, **outcome.error.fields)
+        assert outcome.cause is not None
+        self.execution.note_failure(self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data))
+        raise failure from outcome.cause
+
+
+def history_of(ctx: StepContext) -> Sequence[tuple[str, Any]]:
+    """Return the outputs of the earlier steps as verifiers receive them."""
+    return ctx.outputs.history() if isinstance(ctx.outputs, AncestorOutputs) else list(ctx.outputs.items())
+
+
+async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
+    """Raise CallRejected unless the result passes. A verifier that fails is called a few more times, and never counts as a pass."""
+    spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
+    assert spec.output_type is not None
+    try:
+        output = spec.output_type.decode(data, is_new=True)
+    except OutputMismatch as error:
+        raise _rejection(spec.name, misfit_verdict(error)) from None
+
+    def as_step(_: StepContext) -> Awaitable[Any] | Any:
+        return spec.fn()
+
+    as_step.__annotations__["return"] = spec.output_type.annotation
+    recorded = call.details and call.details.arguments
+    request = VerifyInput(
+        ctx.task,
+        Step(spec.name, as_step),
+        output,
+        history_of(ctx),
+        ctx.attempt,
+        limits.verifier_timeout_s,
+        calls=await call.execution.trace(),
+        arguments=decode_output(recorded.data) if recorded and recorded.data else {},
+    )
+    for attempt in range(limits.max_verifier_faults):
+        if attempt:
+            await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
+        verdict = await ask(verifier, request)
+        call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
+        if verdict.kind is not VerdictKind.FAULT:
+            break
+    if not verdict.passed:
+        raise _rejection(spec.name, verdict)
+
+
+def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
+    verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
+    return CallRejected(
+        f"{verdict.verifier} {verb} the result of {name!r}: {verdict.reasoning or verdict.hint or verdict.error_type}",
+        call=name,
+        kind=CallRejected.__name__,
+        error_type=verdict.error_type.value,
+        hint=verdict.hint or "",
+    )

@@ -1,0 +1,169 @@
+"""Delivers outcomes to step code one at a time and in log order, both when they are new and when they are replayed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import takewhile
+
+from agentraft_ray._protocol.messages import ReplayEntry
+
+__all__ = ["IDLE_TICK_S", "DeliveryOrder"]
+
+IDLE_TICK_S = 0.05
+"""Idle time is counted in ticks of the event loop's timer, so that a blocked loop does not look like an idle step."""
+
+_INHERITED_IDLE_S = 0.25  # a retry is expected to change some of its calls
+# An outcome needs several iterations of the event loop to pass through tasks, `gather` and `wait`. The next one is held back that long.
+_SETTLE_ITERATIONS = 12
+
+
+class DeliveryOrder:
+    """Decides when each call may return. All methods must be called on the host's event loop.
+
+    Replayed outcomes come first, in the order of `entries`; new outcomes follow in the order of `enqueue`. If the step does not request the
+    next entry while other outcomes wait, that entry is skipped. It is still delivered if it is requested later.
+
+    Args:
+        entries: The outcomes to replay.
+        idle_limit_s: Returns how long to wait for the next entry, in seconds.
+        on_skipped: Called with the first skipped entry that the step should have requested.
+    """
+
+    def __init__(
+        self, entries: Iterable[ReplayEntry], idle_limit_s: Callable[[], float], on_skipped: Callable[[ReplayEntry], None]
+    ) -> None:
+        self._pending = OrderedDict((entry.path, entry) for entry in entries)
+        self._idle_limit_s = idle_limit_s
+        self._on_skipped = on_skipped
+        self._requested: set[bytes] = set()
+        self._waiters: dict[bytes, asyncio.Future[None]] = {}
+        self._skipped: deque[asyncio.Future[None]] = deque()
+        self._new: deque[asyncio.Future[None]] = deque()
+        self._has_diverged = False  # new outcomes no longer wait for replayed ones
+        self._overtaken: set[bytes] = set()  # skipped entries
+        self._overtaking = 0
+        self._holds = 0
+        self._has_started = False
+        self._idle_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @contextmanager
+    def requested(self, path: bytes) -> Iterator[None]:
+        """Mark a recorded outcome as requested, so that it is not skipped while it is read from the store."""
+        self._requested.add(path)
+        try:
+            yield
+        finally:
+            self._requested.discard(path)
+            self._waiters.pop(path, None)
+            self._pending.pop(path, None)
+            self._advance()
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Deliver nothing else while the context is active."""
+        self._holds += 1
+        try:
+            yield
+        finally:
+            self._release(_SETTLE_ITERATIONS)
+
+    def is_overtaken(self, path: bytes) -> bool:
+        """Return True if outcomes that are later in the log may have been delivered before the one at `path`."""
+        return self._has_diverged or path in self._overtaken
+
+    @contextmanager
+    def overtaking(self) -> Iterator[None]:
+        """Keep the order among replayed outcomes while one of them is recorded again and delivered as a new one."""
+        self._overtaking += 1
+        try:
+            yield
+        finally:
+            self._overtaking -= 1
+
+    def replay(self, path: bytes, turn: asyncio.Future[None]) -> None:
+        """Resolve `turn` when the requested outcome at `path` is due."""
+        if path in self._pending:
+            self._waiters[path] = turn
+        else:
+            self._skipped.append(turn)
+        self._advance()
+
+    def enqueue(self, turn: asyncio.Future[None]) -> None:
+        """Resolve `turn` when a new outcome, which is the latest in the log, is due."""
+        self._new.append(turn)
+        self._advance()
+
+    def exempt(self, paths: Iterable[bytes]) -> None:
+        """Stop waiting for the step to request these outcomes. They are delivered whenever it does."""
+        for path in paths:
+            if path not in self._requested:
+                self._pending.pop(path, None)
+        self._advance()
+
+    def close(self) -> None:
+        """Stop delivering."""
+        self._holds += 1
+        self._stop_timer()
+
+    def _advance(self) -> None:
+        if not self._has_started:  # the step's parallel branches make their first calls before any of them receives an outcome
+            self._has_started = True
+            self._holds += 1
+            self._release(_SETTLE_ITERATIONS)
+        while not self._holds:
+            turn = self._next()
+            if turn is None:
+                if self._timer is None and (self._waiters or self._new):
+                    self._timer = asyncio.get_running_loop().call_later(IDLE_TICK_S, self._tick)
+                return
+            if not turn.done():
+                turn.set_result(None)
+                self._stop_timer()
+                self._holds += 1
+                self._release(_SETTLE_ITERATIONS)
+
+    def _next(self) -> asyncio.Future[None] | None:
+        if self._skipped:
+            return self._skipped.popleft()
+        head = next(iter(self._pending), None)
+        if head in self._waiters and not self._is_replay_paused:
+            return self._waiters.pop(self._pending.popitem(last=False)[0])
+        if self._new and (head is None or self._has_diverged):
+            return self._new.popleft()
+        return None
+
+    @property
+    def _is_replay_paused(self) -> bool:
+        return self._has_diverged and self._overtaking > 0
+
+    def _release(self, iterations: int) -> None:
+        if iterations:
+            asyncio.get_running_loop().call_soon(self._release, iterations - 1)
+        else:
+            self._holds -= 1
+            self._advance()
+
+    def _stop_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._idle_s = None, 0.0
+
+    def _tick(self) -> None:
+        self._timer = None
+        self._idle_s += 0.0 if self._is_replay_paused else IDLE_TICK_S
+        missing = list(takewhile(lambda entry: entry.path not in self._requested, self._pending.values()))
+        unexpected = next((entry for entry in missing if not entry.is_inherited), None)
+        if missing and self._idle_s >= (_INHERITED_IDLE_S if unexpected is None else self._idle_limit_s()):
+            if unexpected is not None:
+                self._on_skipped(unexpected)
+            if len(missing) == len(self._pending):  # only new outcomes wait; the step may still request the entries in their order
+                self._has_diverged = True
+            else:
+                for entry in missing:
+                    del self._pending[entry.path]
+                    self._overtaken.add(entry.path)
+        self._advance()

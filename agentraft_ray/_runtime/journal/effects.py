@@ -1,0 +1,372 @@
+"""Calls that must not run twice: effects and child runs. Also questions, which resolve the effects whose outcome is unknown."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._outages import Outage
+from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownEffect
+from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Question, Wait
+from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
+from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
+from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
+from agentraft_ray._runtime.journal.scopes import Scope, agent_step
+from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray._runtime.sanitize import described
+from agentraft_ray.checkpoint._codec import encode_output
+from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
+from agentraft_ray.guard import Guard
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import Cost, FaultKind
+
+__all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "GuardedAction", "request_answer"]
+
+_MAX_NAME_CHARS = 200
+_POLL_S = 0.1  # between checks on an effect that another call is running
+_NOT_SENT = (FaultKind.CONNECTION, FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.AUTH, FaultKind.BAD_REQUEST)
+
+
+@dataclass(frozen=True, slots=True)
+class GuardedAction:
+    """A call as its guard sees it.
+
+    Attributes:
+        tool: The name under which the guard knows the function.
+        arguments: The arguments that the function will receive, by parameter name.
+        parameters: The names of all its parameters, if they are known.
+    """
+
+    guard: Guard
+    tool: str
+    arguments: Mapping[str, Any]
+    parameters: Collection[str] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EffectSpec:
+    """Describes how an effect is kept from running twice.
+
+    Attributes:
+        id: The identity of the effect in its run.
+        is_idempotent: Whether it is safe to run again when its outcome is unknown.
+        retries_failure: Whether it may run again after an error, if it is requested at another path or the journal was discarded.
+        lost_result: The result that step code receives if a human confirms an effect whose result was not recorded.
+        action: The call as its guard sees it, or None if it has no guard.
+    """
+
+    id: bytes
+    is_idempotent: bool = False
+    retries_failure: bool = False
+    lost_result: Any = None
+    action: GuardedAction | None = None
+
+
+async def request_answer(execution: Execution, scope: Scope, question_id: bytes, question: Question) -> str:
+    """Return the answer to a question. If there is none yet, the step is suspended. Runs on the host's event loop."""
+    reply = await execution.request(InnerCall(question_id, "question", "began", question.text[:_MAX_NAME_CHARS], b"", question=question))
+    if reply.answer is None:
+        await execution.wait_outside(scope, Pause())
+    return reply.answer
+
+
+class EffectHistory:
+    """The effects that a step has performed in earlier executions, and whether this execution has requested them again.
+
+    A step that skips such an effect has taken a different course. It may then perform the same action under another name, or return an
+    output that ignores the action, so a human must decide first.
+
+    Attributes:
+        earlier: The effects that a rollback, fork or fresh retry removed from the journal.
+        succeeded: The ids of the effects that are known to have a result.
+        started: The calls with which this execution has started effects, by effect id.
+    """
+
+    def __init__(self, execution: Execution, known: Sequence[KnownEffect]) -> None:
+        self._execution = execution
+        self.earlier = [effect for effect in known if not effect.path]
+        self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
+        self.started: dict[bytes, Scope] = {}
+        journaled = [effect for effect in known if effect.path and not effect.has_failed]
+        self._unrequested = {effect.id: effect for effect in journaled}
+        self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        for effect in journaled:
+            for path in (*enclosing_paths(effect.path), effect.path):
+                self._within[path].append(effect.id)
+        self._journaled = set(self._unrequested)
+
+    def note_replay(self, path: bytes) -> bool:
+        """Note that the step requests the recorded outcome at `path`. Return True if that outcome covers an effect."""
+        for effect_id in self._within.get(path, ()):
+            self._unrequested.pop(effect_id, None)
+        return path in self._within
+
+    def note_request(self, effect_id: bytes) -> bool:
+        """Note that the step requests an effect. Return True if the effect is not in the journal yet."""
+        self._unrequested.pop(effect_id, None)
+        return effect_id not in self._journaled
+
+    async def check(self, scope: Scope, *, may_wait: bool) -> None:
+        """Return when the step has requested all its earlier effects again, or a human has waived them. Runs on the host's event loop.
+
+        Raises:
+            NonRetryableError: The human chose to fail the step.
+        """
+        execution, idle_s = self._execution, 0.0
+        while may_wait and self._unrequested and idle_s < execution.idle_limit_s():
+            deliveries = execution.deliveries
+            await execution.sleep(IDLE_TICK_S)
+            idle_s = idle_s + IDLE_TICK_S if deliveries == execution.deliveries else 0.0
+        skipped = list(self._unrequested.values())
+        if not skipped:
+            return
+        records = [await execution.read(effect.position) for effect in skipped]
+        names = ", ".join(repr(record.name) for record in records)
+        text = f"The step performed {names} earlier, but now takes a different course that skips it. Continue anyway?"
+        question_id = digest_of_parts(b"skipped", *(effect.id for effect in skipped))[:16]
+        if await request_answer(execution, scope, question_id, Question(text, ("continue", "fail"))) == "fail":
+            raise NonRetryableError(f"the step skipped the effect {names} that it had performed earlier, and a reviewer stopped it")
+        for record in records:
+            if self._unrequested.pop(record.id, None) is not None:
+                await execution.request(InnerCall(record.id, "effect", "waived", record.name, record.arguments))
+
+
+class _RunOnce(StepCall):
+    """A call whose start is recorded before it runs, and whose result outlives the journal."""
+
+    kind: CallKind
+
+    def __init__(self, *arguments: Any, effect: EffectSpec, history: EffectHistory) -> None:
+        super().__init__(*arguments)
+        self.effect = effect
+        self.history = history
+
+    def event(self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any) -> InnerCall:
+        """Return a journal event about this call."""
+        spec = self.spec
+        event = InnerCall(self.effect.id, self.kind, stage, spec.name, spec.arguments, seconds=self.seconds, path=self.scope.path, **fields)
+        event = self.traced(event)
+        return event if outcome is None else replace(event, data=outcome.data, error=outcome.error, state=outcome.state)
+
+    def cancellation(self) -> InnerCall:
+        """See `StepCall.cancellation`. The trace shows the work that has started, which a cancellation does not undo."""
+        return replace(super().cancellation(), details=None)
+
+    async def check_course(self) -> None:
+        """Make sure that a new effect does not replace one that the step performed earlier."""
+        if self.history.note_request(self.effect.id):
+            await self.bridge.on_host(self.history.check(self.scope, may_wait=True))
+
+    async def reuse(self, record: CallRecorded) -> CallOutcome:
+        """Deliver the outcome of an earlier execution. Its state is restored only if that execution was this same call."""
+        outcome = CallOutcome.of(record)
+        outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
+        if self.details is not None and record.details is not None:
+            self.details = replace(self.details, view=record.details.view, error=record.details.error)
+        if record.is_generated:
+            self.scope.mark_generated()
+        await self.deliver(self.event("reused", outcome))
+        await self.restore(outcome)
+        return outcome
+
+    async def deliver(self, event: InnerCall) -> None:
+        """See `StepCall.deliver`."""
+        self.execution.pin_open_calls(self.scope)
+        await super().deliver(event)
+
+
+class EffectCall(_RunOnce):
+    """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled or its attempt ends."""
+
+    kind = "effect"
+    _is_delivering = False
+
+    async def produce(self) -> CallOutcome:
+        """See `StepCall.produce`."""
+        await self.check_course()
+        return await self.perform()
+
+    async def perform(self) -> CallOutcome:
+        """Run the effect, or deliver the outcome of its earlier execution."""
+        execution, backoff, restarts = self.execution, Backoff(), -1
+        while True:
+            result = await self.start(restarts)
+            restarts = -1
+            if isinstance(result, CallOutcome):
+                if result.outage is None:
+                    return result
+                if self.effect.is_idempotent or _was_not_sent(result.outage):
+                    await self.wait_out(result, backoff)
+            elif result.is_running:
+                if any(outer is self.history.started.get(self.effect.id) for outer in self.scope.lineage()):
+                    raise NonRetryableError(f"the effect {self.spec.name!r} was requested inside itself. Give each effect its own name.")
+                await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
+            else:
+                record = await self.bridge.on_host(execution.read(result.position))
+                outcome = await self.resolve(record, result)
+                if outcome is not None:
+                    return outcome
+                restarts = result.position
+
+    async def start(self, restarts: int) -> CallOutcome | CallAcknowledged:
+        """Try to run the effect once. Return the reply of the run's owner instead if it may not begin now."""
+        return await self.bridge.shielded(self._begin_and_run(restarts), lambda: self.execution.is_closed or not self._is_delivering)
+
+    async def resolve(self, record: CallRecorded, reply: CallAcknowledged) -> CallOutcome | None:
+        """Return the outcome of an effect that has begun before, or None if it may run again."""
+        effect, name = self.effect, self.spec.name
+        if record.arguments != self.spec.arguments:
+            message = (
+                f"the effect {name!r} was already requested with other arguments in this run. If it is the same action, pass the same "
+                "arguments in every attempt. If it is a second action, give it its own name."
+            )
+            raise CallFailed(message, call=name, kind="EffectExists")
+        if reply.is_over:
+            is_new_request = record.path != self.scope.path or any(one.position == reply.position for one in self.history.earlier)
+            may_retry = effect.is_idempotent or (effect.retries_failure and is_new_request)
+            has_failed = record.error is not None and record.error.fields.get("kind") != EffectResultLost.__name__
+            return None if has_failed and may_retry else await self.reuse(record)
+        if effect.is_idempotent:
+            return None
+        reason = "" if record.error is None else f" ({record.error.message})"
+        question = Question(f"The effect {name!r} started, but has no recorded result{reason}. Has it happened?", ("yes", "no"))
+        question_id = digest_of_parts(effect.id, b"%d" % reply.position)[:16]
+        if await self.bridge.on_host(request_answer(self.execution, self.scope, question_id, question)) == "no":
+            return None
+        outcome = CallOutcome(encode_output(effect.lost_result))
+        await self.deliver(self.event("ended", outcome, restarts=reply.position))
+        return outcome
+
+    async def _begin_and_run(self, restarts: int) -> CallOutcome | CallAcknowledged:
+        """Record the start of the effect, run it and record its end. Return the reply instead if the effect had already begun."""
+        execution, bridge, scope = self.execution, self.bridge, self.scope
+        self.details = self.details and replace(self.details, error="")  # of the previous try
+        with execution.opened(bridge, scope), execution.as_effect(scope):
+            reply = await bridge.on_host(execution.write(self.event("began", restarts=restarts)))
+            if reply is None:
+                return await bridge.on_host(execution.stop())
+            if reply.position >= 0 or reply.is_running:
+                return reply
+            assert not reply.needs_verdicts
+            if self.is_cancelled or execution.is_closed:
+                await bridge.on_host(execution.write(self.event("void" if restarts < 0 else "interrupted")))
+                if self.is_cancelled:
+                    raise asyncio.CancelledError
+                await bridge.on_host(execution.stop())
+            execution.pin_open_calls(scope)
+            self.history.started[self.effect.id] = scope
+            try:
+                outcome = await self.attempt(self.spec.fn)
+            except BaseException as error:
+                stage: CallStage = "void" if isinstance(error, self.spec.passthrough) else "interrupted"
+                if not isinstance(error, GeneratorExit):
+                    event = self.event(stage)
+                    bridge.soon(lambda: execution.write_later(event))
+                raise
+            await self._record_end(outcome)
+            return outcome
+
+    async def _record_end(self, outcome: CallOutcome) -> None:
+        if outcome.error is None:
+            self.history.succeeded.add(self.effect.id)
+        if outcome.outage is not None:
+            is_void = _was_not_sent(outcome.outage) and not self.effect.is_idempotent
+            await self.bridge.on_host(self.execution.write(self.event("void" if is_void else "interrupted", error=outcome.error)))
+        elif self.is_cancelled:
+            await self.bridge.on_host(self.execution.write(self.event("ended", outcome)))
+        else:
+            self._is_delivering = True
+            await self.deliver(self.event("ended", outcome))
+
+    def encode(self, output: Any) -> bytes:
+        """See `StepCall.encode`. The effect has happened even if this fails, so it must not run again."""
+        try:
+            return super().encode(output)
+        except Exception as error:
+            message = f"the effect {self.spec.name!r} has happened, but its result cannot be stored: {described(error)}"
+            raise EffectResultLost(message) from error
+
+    def failed(self, error: Exception) -> CallOutcome:
+        """See `StepCall.failed`."""
+        outcome = super().failed(error)
+        assert outcome.error is not None
+        return outcome._replace(error=replace(outcome.error, message=str(error))) if isinstance(error, EffectResultLost) else outcome
+
+
+class EffectResultLost(NonRetryableError):
+    """An effect has happened, but its result cannot be recorded."""
+
+
+def _was_not_sent(outage: Outage) -> bool:
+    """Return True if the request certainly had no effect. A proxy may send 503 after the service has acted."""
+    return outage.is_harmless and outage.kind in _NOT_SENT
+
+
+class ChildCall(_RunOnce):
+    """A child run. Its id is the name of the call, so a step that starts again finds the same run."""
+
+    kind = "run"
+
+    def __init__(
+        self, *arguments: Any, pipeline: Pipeline, task: Task, expected: OutputType | None, history: EffectHistory, effect: EffectSpec
+    ) -> None:
+        super().__init__(*arguments, effect=effect, history=history)
+        self._pipeline = pipeline
+        self._task = task
+        self._expected = expected
+        self._used = Cost()
+
+    async def result(self) -> Any:
+        """Return the child's output, validated against the type that the caller expects. Raises CallFailed or OutputMismatch."""
+        output = await super().result()
+        if self._expected is None:
+            return output
+        return self._expected.validate(output, f"the output of pipeline {self._pipeline.name!r}")
+
+    async def produce(self) -> CallOutcome:
+        """See `StepCall.produce`."""
+        await self.check_course()
+        execution, bridge = self.execution, self.bridge
+        reply = await bridge.on_host(execution.request(self.event("began")))
+        retries = True
+        if reply.position >= 0:
+            record = await bridge.on_host(execution.read(reply.position))
+            if reply.is_over:
+                return await self.reuse(record)
+            retries = record.attempt != execution.host.ctx.attempt  # otherwise this attempt has yet to see how the child ended
+            reply = await bridge.on_host(execution.request(self.event("began", restarts=reply.position)))
+        self._used = reply.used
+        try:
+            result = await bridge.on_host(self._run_child(reply, retries=retries))
+            result.raise_for_error()
+            outcome = CallOutcome(self.encode(result.output))
+        except AgentRaftError as error:
+            outcome = self.failed(error)
+        await self.deliver(self.event("ended" if outcome.error is None else "void", outcome, used=self._used))
+        return outcome
+
+    async def _run_child(self, reply: CallAcknowledged, *, retries: bool) -> RunResult:
+        """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
+        execution, run_id = self.execution, self.spec.name
+        token = agent_step.set(None)
+        try:
+            result = await execution.recorder.run(self._pipeline, self._task, run_id, reply.budget, retries=retries)
+        finally:
+            agent_step.reset(token)
+        if result.is_parked:
+            waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
+            await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
+        new, self._used = result.cost.less(reply.used), result.cost
+        self.charge(new, self.scope)
+        if result.cost.tokens or result.is_generated:
+            self.scope.mark_generated()
+        self.details = self.details and replace(self.details, has_actions=bool(result.effects or result.blocked))
+        return result

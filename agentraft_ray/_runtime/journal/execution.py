@@ -1,0 +1,592 @@
+"""One execution of a step function: it writes and replays outcomes, waits out outages, and suspends the step when it can only wait."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import NamedTuple, NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray._outages import Outage
+from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
+from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, HostLoop
+from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
+from agentraft_ray._runtime.journal.delivery import DeliveryOrder
+from agentraft_ray._runtime.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray._runtime.journal.recording import ArgumentEncoder
+from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._runtime.traces import build_trace
+from agentraft_ray.limits import Limits
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import Redact, TracedCall
+
+__all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_SUSPEND_DELAY_S = 0.02  # lets step code make its next call, so that a human sees parallel questions together
+_BUSY_IDLE_FACTOR = 15  # the idle limit is this much longer while a call is running, since that call may still request the entry
+_READ_TRACE = InnerCall(b"", "call", "began", "", b"")
+_FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
+
+
+class Recorder(Protocol):
+    """The connection from a running step to the owner of its run. It is used on the host's event loop."""
+
+    async def record(self, made: tuple[InnerCall, ...], cost: Cost, sequence: int) -> CallAcknowledged | None:
+        """Append journal events to the log and return when they are durable. Return None if the attempt was abandoned."""
+
+    async def recorded(self, position: int) -> CallRecorded | None:
+        """Return the record at a log position, including its output. Return None if the attempt was abandoned."""
+
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+        """Run a child until it finishes or waits; see `ChildRuns.run`."""
+
+
+class HostedAttempt(Protocol):
+    """The running step that an execution belongs to. It is used on the host's event loop."""
+
+    def bill(self) -> Cost:
+        """Return the cost since the previous call of this method."""
+
+    def suspend(self) -> None:
+        """Stop the step from outside. `Execution.pause` holds the reason."""
+
+    def clock_stopped(self) -> AbstractContextManager[None]:
+        """Return a context manager during which the step's timeout does not advance."""
+
+
+class Pause(NamedTuple):
+    """The reason why an execution cannot continue: an error, waiting child runs, or (if neither is set) an open question."""
+
+    error: BaseException | None = None
+    waited_s: float = 0.0
+    children: tuple[Wait, ...] = ()
+    children_due: float | None = None
+
+
+@dataclass(slots=True)
+class Backoff:
+    """The waits of one call for an unavailable service, in seconds."""
+
+    waited_s: float = 0.0
+    next_s: float = _FIRST_BACKOFF_S
+
+
+class _Failure(NamedTuple):
+    path: bytes
+    error: BaseException | None  # None for a cancelled call
+    outage: Outage | None = None
+    inner_paths: tuple[bytes, ...] = ()  # of the calls inside it that caused it; a replay does not make them
+
+
+@dataclass(slots=True)
+class _Write:
+    event: InnerCall
+    done: asyncio.Future[None]
+    reply: CallAcknowledged | None = None
+
+
+class Execution:
+    """The state that all calls of one execution of a step share.
+
+    Args:
+        host: The event loop and threads that run the step.
+        owner: The running step.
+        recorder: The connection to the run's owner.
+        replay: The history to start from.
+        limits: The pipeline's limits.
+        outage_timeout_s: How long the run waits for an unavailable service in total.
+        redact: The hook that masks recorded arguments, or None.
+
+    Attributes:
+        arguments: The encoder for the arguments of calls.
+        deliveries: A counter that increases whenever a call succeeds.
+        pause: The reason why the step was suspended, or None.
+    """
+
+    def __init__(
+        self,
+        host: HostLoop,
+        owner: HostedAttempt,
+        recorder: Recorder,
+        replay: Replay,
+        limits: Limits,
+        outage_timeout_s: float,
+        redact: Redact | None = None,
+    ) -> None:
+        self.host = host
+        self.recorder = recorder
+        self.limits = limits
+        self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
+        self.is_closed = False
+        self.is_budget_spent = False
+        self.deliveries = 0
+        self.pause: Pause | None = None
+        self._owner = owner
+        self._entries = {entry.path: entry for entry in replay.entries}
+        # The calls inside a cancelled call are requested only if it runs again, so nothing waits for them.
+        expected = [entry for entry in replay.entries if self._entries.keys().isdisjoint(enclosing_paths(entry.path))]
+        self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
+        self._around_effects = {outer for effect in replay.effects for outer in enclosing_paths(effect.path)}
+        self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
+        self._is_probing = replay.is_probing
+        self._open: dict[Scope, int] = {}  # calls in progress, with the number of tasks that work on each
+        self._running: set[Scope] = set()  # calls whose function is running
+        self._paused: dict[Scope, Pause] = {}
+        self._turns: dict[Scope, asyncio.Future[None]] = {}  # of the calls that wait in a queue behind other calls
+        self._waits: set[asyncio.Future[None]] = set()
+        self._queue: deque[_Write] = deque()
+        self._writer: asyncio.Task[None] | None = None
+        self._sequence = 0
+        self._failures: list[_Failure] = []  # in the order in which step code received them
+        self._handled = 0  # how many of them step code has continued after
+        self._succeeded: set[str] = set()
+        self._blames_results = False
+        self._has_warned = False
+        self._replayed_s = 0.0  # the original duration of the replayed calls
+        self._traced: dict[int, CallRecorded] = {}  # the records that `trace` has read, by log position
+        self._suspension: asyncio.TimerHandle | None = None
+
+    # --- calls in progress ---------------------------------------------------------------------------------------------------
+
+    @contextmanager
+    def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
+        """Keep the step from being suspended while a call is in progress."""
+        scope.holds_thread = bridge.blocks_thread
+        self._open[scope] = self._open.get(scope, 0) + 1
+        try:
+            yield
+        finally:
+            self._open[scope] -= 1
+            if not self._open[scope]:
+                del self._open[scope]
+            if self._paused:
+                bridge.soon(self._consider_suspending)
+
+    @contextmanager
+    def running(self, scope: Scope) -> Iterator[None]:
+        """Mark the function of a call as running."""
+        self._running.add(scope)
+        try:
+            yield
+        finally:
+            self._running.discard(scope)
+
+    @contextmanager
+    def as_effect(self, scope: Scope) -> Iterator[None]:
+        """Let a call, and the calls inside it, finish even if the attempt ends."""
+        scope.is_effect = True
+        try:
+            yield
+        finally:
+            scope.is_effect = False
+
+    def pin_open_calls(self, scope: Scope) -> None:
+        """Keep the turn of an effect, and the calls that run in parallel with it, if the journal is rewound to that effect."""
+        for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
+            other.is_pinned = True
+
+    def idle_limit_s(self) -> float:
+        """Return how long to wait for the step to request a recorded entry, in seconds."""
+        is_busy = not self._running.isdisjoint(self._innermost_calls())
+        return self.limits.replay_idle_s * (_BUSY_IDLE_FACTOR if is_busy else 1)
+
+    def _innermost_calls(self) -> set[Scope]:
+        calls = set(self._open)
+        return calls - {outer for call in calls if call.parent is not None for outer in call.parent.lineage()}
+
+    # --- replay --------------------------------------------------------------------------------------------------------------
+
+    def is_recorded(self, path: bytes) -> bool:
+        """Return True if the outcome at `path` is still to be replayed."""
+        return path in self._entries
+
+    def has_result(self, path: bytes) -> bool:
+        """Return True if the call at `path` will be replayed and cannot run. A cancelled call runs unless it is cancelled again."""
+        return path in self._entries and not self._entries[path].is_cancelled
+
+    async def replay(self, path: bytes) -> CallRecorded | None:
+        """Return the recorded outcome at `path` when it is due. Runs on the host's event loop.
+
+        The step's own timers fire at other moments in a replay, so the record decides how a cancellation ends. A recorded result is
+        returned anyway, and the cancellation then applies to the caller's next wait. A recorded cancellation is raised when it is due. If
+        the step does not cancel that call again, the result is None.
+        """
+        entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
+        with self._order.requested(path):
+            record = await cancellation.repeat(lambda: self.read(entry.position))
+            turn = self._new_wait()
+            self._order.replay(path, turn)
+            await cancellation.wait(turn)
+            is_late = entry.is_inherited and self._order.is_overtaken(path)
+            with self._order.overtaking() if is_late else nullcontext():
+                if record.stage == "cancelled" and not await self._await_cancellation(entry, record, cancellation, is_late=is_late):
+                    return None
+                if is_late:  # the next replay must deliver it at this point too
+                    await self._deliver_despite(cancellation, _as_reused(record))
+        self._replayed_s += record.seconds
+        if record.stage == "cancelled":
+            self._failures.append(_Failure(path, None))
+            cancellation.raise_now()
+        cancellation.pass_on()
+        return record
+
+    async def _await_cancellation(
+        self, entry: ReplayEntry, record: CallRecorded, cancellation: DeferredCancellation, *, is_late: bool
+    ) -> bool:
+        """Return True when the step has cancelled a call again, or False if it does not."""
+        if not cancellation.is_requested:
+            earlier_s = 0.0 if entry.is_inherited else self._replayed_s  # one timer may cover several calls
+            with nullcontext() if is_late else self._order.held(), cancellation.caught():
+                await self.sleep(earlier_s + record.seconds + self.limits.replay_idle_s)
+        return cancellation.is_requested
+
+    async def skip_to(self, path: bytes, within: bytes) -> None:
+        """See `StepJournal.skip_to`. Runs on the host's event loop."""
+        position = self._entries[path].position
+        self._order.exempt([one.path for one in self._entries.values() if one.position < position and one.path.startswith(within)])
+
+    async def read(self, position: int) -> CallRecorded:
+        """Return the record at a log position. Runs on the host's event loop."""
+        record = await self.recorder.recorded(position)
+        if record is None:
+            await self.stop()
+        return record
+
+    async def trace(self) -> tuple[TracedCall, ...]:
+        """Return the calls that the step has finished so far, as the owner of the run recorded them. Runs on the host's event loop."""
+        positions = (await self.request(_READ_TRACE)).trace
+        for position in positions:
+            if position not in self._traced:
+                self._traced[position] = await self.read(position)
+        return build_trace([self._traced[position] for position in positions])
+
+    def _warn_skipped(self, entry: ReplayEntry) -> None:
+        if not self._has_warned:  # later differences follow from the first
+            self._has_warned = True
+            self.host.detach(self._warn(entry))
+
+    async def _warn(self, entry: ReplayEntry) -> None:
+        record, ctx = await self.read(entry.position), self.host.ctx
+        _log.warning(
+            "run %s: step %r did not repeat its recorded call %r, so this replay is not exact. Step code must make the same calls with the "
+            "same arguments each time. Use ctx.now() and ctx.random(), and move other I/O into ctx.call().",
+            ctx.run_id,
+            ctx.step_name,
+            record.name if record.details is None or record.details.kind in ("tool", "model") else record.details.name,
+            extra={"run_id": ctx.run_id},
+        )
+
+    # --- writing -------------------------------------------------------------------------------------------------------------
+
+    def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
+        """Return `event` as the outcome that step code receives for the call `scope`."""
+        turns = (outer for outer in scope.lineage() if outer.is_turn)
+        is_pinned = scope.is_pinned or any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
+        return replace(event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned)
+
+    async def write(self, event: InnerCall) -> CallAcknowledged | None:
+        """Record an event and return the reply, or None if the attempt is over. Runs on the host's event loop."""
+        write = self._enqueue(event)
+        await write.done
+        return write.reply
+
+    async def request(self, event: InnerCall) -> CallAcknowledged:
+        """Record an event like `write`, but do not return if the attempt is over."""
+        reply = await self.write(event)
+        if reply is None or self.is_closed:
+            await self.stop()
+        return reply
+
+    async def deliver_cancellation(self, scope: Scope, event: InnerCall, error: asyncio.CancelledError) -> None:
+        """Record that step code cancelled a call, and return when the step may see that. Runs on the host's event loop."""
+        if not self.is_closed:
+            await self._deliver_despite(DeferredCancellation(lambda: self.is_closed, error), self.outcome(scope, event))
+            self._failures.append(_Failure(scope.path, None))
+
+    async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
+        """Record an outcome like `write`, and return when it is due. As in a replay, it wins over a later cancellation."""
+        cancellation = DeferredCancellation(lambda: self.is_closed)
+        reply = await self._write_despite(cancellation, self.outcome(scope, event))
+        cancellation.pass_on()
+        return reply
+
+    async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
+        """Record an outcome and return when it is due, even if the task is cancelled. Do not return if the attempt is over."""
+        if await self._write_despite(cancellation, event) is None:
+            await cancellation.wait(self._new_wait())
+
+    async def _write_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> CallAcknowledged | None:
+        write = self._enqueue(event)
+        if not cancellation.is_requested:
+            with cancellation.caught():
+                await asyncio.shield(write.done)
+        if not write.done.done():  # the host will not cancel this task again
+            self._waits.add(write.done)
+            write.done.add_done_callback(self._waits.discard)
+        await cancellation.wait(write.done)
+        return write.reply
+
+    def write_later(self, event: InnerCall) -> None:
+        """Queue an event without waiting for it. It still precedes all later events."""
+        self._enqueue(event).done.cancel()
+
+    async def flush(self) -> None:
+        """Wait until all queued events are recorded."""
+        if self._writer is not None:
+            await asyncio.wait([self._writer])
+
+    def _enqueue(self, event: InnerCall) -> _Write:
+        write = _Write(replace(event, is_delivered=False) if self.is_closed else event, self.host.loop.create_future())
+        is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
+        if self.is_closed and not is_late_result:
+            write.done.set_result(None)
+            return write
+        self._queue.append(write)
+        if self._writer is None:
+            self._writer = self.host.loop.create_task(self._write_queue(self.recorder))
+        return write
+
+    async def _write_queue(self, recorder: Recorder) -> None:
+        """Send one message at a time, so that the log and step code see the outcomes in the same order."""
+        try:
+            while self._queue:
+                batch = [self._queue.popleft()]
+                while self._queue and batch[-1].event.stage != "began":
+                    batch.append(self._queue.popleft())
+                self._sequence += 1
+                events = tuple(write.event for write in batch)
+                try:  # a request for the trace writes no record, which could carry the cost
+                    reply = await recorder.record(events, FREE if events == (_READ_TRACE,) else self._owner.bill(), self._sequence)
+                except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
+                    self.abort(error)
+                    reply = None
+                self.is_budget_spent = reply is not None and reply.is_budget_spent
+                for write in batch:
+                    self._acknowledge(write, None if reply is None or reply.is_abandoned else reply)
+        finally:
+            self._writer = None
+
+    def _acknowledge(self, write: _Write, reply: CallAcknowledged | None) -> None:
+        if write.done.done():
+            return
+        write.reply = reply
+        if reply is None or self.is_closed or not write.event.is_delivered:
+            write.done.set_result(None)
+        else:
+            self._waits.add(write.done)
+            write.done.add_done_callback(self._waits.discard)
+            self._order.enqueue(write.done)
+
+    # --- failures ------------------------------------------------------------------------------------------------------------
+
+    def note_call(self) -> None:
+        """Note that step code makes another call, and so has handled the failures that it received."""
+        self._handled = len(self._failures)
+
+    def note_success(self, name: str, *, is_live: bool) -> None:
+        """Note that a call returned a result."""
+        self._succeeded.add(name)
+        self.deliveries += 1
+        self._is_probing &= not is_live
+
+    def note_failure(self, path: bytes, error: BaseException, outage: Outage | None, inner_paths: tuple[bytes, ...] = ()) -> None:
+        """Note that step code receives `error` from the call at `path`."""
+        self._failures.append(_Failure(path, error, outage, inner_paths))
+
+    def blame_results(self) -> None:
+        """Note that the step is about to fail because of results that it received, so that a retry must not replay them."""
+        self._blames_results = True
+
+    def causes_of(self, error: BaseException, *, is_outage: bool) -> tuple[bytes, ...]:
+        """Return the paths of the failed calls that caused `error`, and of the calls that were cancelled after them.
+
+        A failure counts if it is a cause of `error`, or if the step has made no call since. An outage is only caused by outages.
+        After `blame_results`, the paths include `WHOLE_STEP`.
+        """
+        chain = {id(cause) for cause in explicit_causes(error)}
+        paths: list[bytes] = []
+        for index, failure in enumerate(self._failures):
+            is_suspect = index >= self._handled or id(failure.error) in chain
+            if failure.path and ((is_suspect and (failure.outage is not None or not is_outage)) or (paths and failure.error is None)):
+                paths += (*failure.inner_paths, failure.path)
+        if self._blames_results and not is_outage:
+            paths.append(WHOLE_STEP)
+        return tuple(dict.fromkeys(paths))
+
+    def inner_causes_of(self, error: BaseException, path: bytes) -> tuple[bytes, ...]:
+        """Return the paths of the calls inside `path` that `error` was raised from, and of those that were cancelled after them."""
+        chain = {id(cause) for cause in explicit_causes(error)}
+        paths: list[bytes] = []
+        for failure in self._failures:
+            if failure.path.startswith(path) and (id(failure.error) in chain or (paths and failure.error is None)):
+                paths += (*failure.inner_paths, failure.path)
+        return tuple(dict.fromkeys(paths))
+
+    def outage_in(self, error: BaseException) -> Outage | None:
+        """Return the outage that caused `error`. A replayed error reports the outage that was recorded with it."""
+        chain = {id(cause) for cause in explicit_causes(error)} if self._failures and not isinstance(error, BaseExceptionGroup) else ()
+        known = next((failure for failure in reversed(self._failures) if id(failure.error) in chain), None)
+        return unavailable_service(error) if known is None else known.outage
+
+    # --- waiting -------------------------------------------------------------------------------------------------------------
+
+    async def wait_out(self, scope: Scope, name: str, error: BaseException, outage: Outage, backoff: Backoff | None) -> None:
+        """Wait before a call tries an unavailable service again. Runs on the host's event loop.
+
+        If the outage lasts too long, or `backoff` is None, the step is suspended instead and this does not return.
+        """
+        waited_s = 0.0 if backoff is None else backoff.waited_s
+        delay_s = 0.0 if backoff is None else max(outage.retry_after_s or 0.0, backoff.next_s) * random.uniform(1.0, 1.2)  # noqa: S311
+        if backoff is None or outage.needs_operator or self._is_probing or waited_s + delay_s > self._max_outage_wait_s:
+            self.note_failure(b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded))
+            await self.wait_outside(scope, Pause(error, waited_s))
+        if not waited_s:
+            ctx = self.host.ctx
+            message = "run %s: call %r of step %r is waiting for an unavailable service: %s"
+            _log.warning(message, ctx.run_id, name, ctx.step_name, described(error), extra={"run_id": ctx.run_id})
+        backoff.waited_s, backoff.next_s = waited_s + delay_s, min(2 * backoff.next_s, _MAX_BACKOFF_S)
+        with self._owner.clock_stopped():
+            await self.sleep(delay_s)
+
+    async def sleep(self, delay_s: float) -> None:
+        """Sleep, and do not return if the attempt ends meanwhile. Runs on the host's event loop."""
+        wait = self._new_wait()
+        try:
+            await asyncio.wait([wait], timeout=delay_s)
+            if self.is_closed:
+                await self.stop()
+        finally:
+            wait.cancel()
+
+    async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
+        """Sleep in a call that waits for another call. If a call is blocked, it may be that one, so block too.
+
+        Unless the other call belongs to this execution, the step's timeout clock stops: that call has its own time limit.
+        """
+        if self._paused:
+            await self.wait_outside(scope, next(iter(self._paused.values())))
+        with nullcontext() if is_ours else self._owner.clock_stopped():
+            await self.sleep(delay_s)
+
+    def wait_for_turn(self, scope: Scope) -> asyncio.Future[None]:
+        """Return the future on which a call waits for other calls. While it is pending, the call does not prevent a suspension."""
+        turn = self._turns[scope] = self._new_wait()
+        turn.add_done_callback(lambda _: self._turns.pop(scope, None))
+        if self._paused:
+            self._consider_suspending()
+        return turn
+
+    async def wait_outside(self, scope: Scope, pause: Pause) -> NoReturn:
+        """Block a call until the step is suspended, which happens when all its other calls have finished or are blocked too."""
+        self._paused[scope] = pause
+        self._consider_suspending()
+        try:
+            if len(self._paused) == 1:
+                await self.sleep(self.limits.replay_idle_s * _BUSY_IDLE_FACTOR)
+                self._warn_not_suspended()
+            await self.stop()
+        finally:
+            del self._paused[scope]
+
+    def _warn_not_suspended(self) -> None:
+        if not self._running.isdisjoint(self._innermost_calls() - self._paused.keys()):
+            ctx = self.host.ctx
+            _log.warning(
+                "run %s: step %r cannot be suspended yet, because another of its calls is still running. If that call waits for a lock or "
+                "semaphore that the blocked call holds, the step will hang. Acquire locks outside ctx.call().",
+                ctx.run_id,
+                ctx.step_name,
+                extra={"run_id": ctx.run_id},
+            )
+
+    async def stop(self) -> NoReturn:
+        """Block until the host ends the attempt. Step code never sees an exception that it could mistake for a failed call."""
+        await self._new_wait()
+        raise AttemptOver
+
+    def abort(self, error: BaseException) -> None:
+        """End the attempt with `error` from outside. Runs on the host's event loop."""
+        if not self.is_closed:
+            self.pause = Pause(error)
+            self._owner.suspend()
+
+    async def abort_with(self, error: BaseException) -> NoReturn:
+        """Call `abort` and do not return."""
+        self.abort(error)
+        await self.stop()
+
+    def close(self) -> None:
+        """End the execution. Waiting calls are cancelled; effects in flight continue, and their results are recorded."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        self._order.close()
+        if self._suspension is not None:
+            self._suspension.cancel()
+        for wait in list(self._waits):
+            wait.cancel()
+        self.host.close(has_effects=any(scope.is_effect for scope in list(self._open)))
+
+    def _new_wait(self) -> asyncio.Future[None]:
+        """Return a future that is cancelled when the execution ends."""
+        wait: asyncio.Future[None] = self.host.loop.create_future()
+        if self.is_closed:
+            wait.cancel()
+        self._waits.add(wait)
+        wait.add_done_callback(self._waits.discard)
+        return wait
+
+    def _consider_suspending(self) -> None:
+        if self._suspension is not None:
+            self._suspension.cancel()
+        if not self.is_closed:
+            self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
+
+    def _suspend_if_idle(self) -> None:
+        may_starve = any(call.holds_thread for call in self._paused)  # a queued call may never receive a thread
+        active = self._innermost_calls() - self._paused.keys() - {call for call, turn in self._turns.items() if not turn.done()}
+        if not self._paused or not all(may_starve and call.is_queued for call in active):
+            return
+        if self._writer is not None:
+            self._consider_suspending()
+            return
+        pauses = list(self._paused.values())
+        waits = [pause for pause in pauses if pause.error is None]
+        due = min((pause.children_due for pause in waits if pause.children_due is not None), default=None)
+        self.pause = Pause(children=tuple(wait for pause in waits for wait in pause.children), children_due=due) if waits else pauses[0]
+        self._owner.suspend()
+
+
+def _as_reused(record: CallRecorded) -> InnerCall:
+    """Return an event that moves a recorded outcome to the end of the journal."""
+    is_effect = record.kind in ("effect", "run") and record.stage in ("ended", "reused")
+    return InnerCall(
+        record.id if is_effect else b"",
+        record.kind if is_effect else "call",
+        "cancelled" if record.stage == "cancelled" else "reused",
+        record.name,
+        record.arguments,
+        None if record.output is None else record.output.data,
+        record.error,
+        path=record.path,
+        is_delivered=True,
+        is_pinned=record.is_pinned,
+        state=record.state,
+        details=record.details,
+        is_generated=record.is_generated,
+        check=record.check and replace(record.check, is_copy=True),
+    )

@@ -1,0 +1,219 @@
+"""Records how a call appears in the trace of its step: its arguments, and a view of its result that needs no framework to read."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.records import Payload
+from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.trace import Redact, TraceKind
+
+__all__ = [
+    "REDACTED",
+    "ArgumentEncoder",
+    "ErrorResult",
+    "ToolReport",
+    "TraceSpec",
+    "bound_arguments",
+    "decode_view",
+    "encode_leniently",
+    "encode_view",
+    "payload_of",
+    "tolerating_errors",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+REDACTED = "[redacted]"
+"""The value of every argument of a call for which the redaction hook failed."""
+
+_MAX_DEPTH = 20  # of the search for the parts of a value that cannot be encoded
+_MIN_SHARED_CHARS = 16  # a reference to a shorter text saves nothing
+_MAX_SHARED_TEXTS = 64  # each one costs a search of the output
+_PIECES = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]])
+
+
+@dataclass(frozen=True, slots=True)
+class TraceSpec:
+    """Describes how a call appears in the trace.
+
+    Attributes:
+        kind: The kind of call.
+        name: The name in the trace and in events. It must not contain arguments.
+        arguments: Returns the arguments by parameter name. It is called before the function runs, and not in a replay.
+        result: Converts the function's return value to the result in the trace. By default they are the same. It returns an
+            `ErrorResult` if that value reports a failure.
+    """
+
+    kind: TraceKind
+    name: str
+    arguments: Callable[[], Mapping[str, Any]] = dict
+    result: Callable[[Any], Any] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorResult:
+    """A result with which a tool reports a failure to the model instead of raising an exception."""
+
+    text: str
+
+
+class ToolReport(Exception):
+    """An exception with which an adapter records that a tool has failed or paused."""
+
+    def text(self) -> str | None:
+        """Return the error text that the model sees, or None if the tool only paused for a human. The trace omits a pause."""
+        return str(self)
+
+
+class ArgumentEncoder:
+    """Masks and encodes the arguments of calls. It never raises, because a call must not fail for the sake of its trace.
+
+    Args:
+        redact: The redaction hook, or None.
+        max_bytes: The maximum size of the arguments of one call. The largest ones are replaced by a note until the rest fits.
+    """
+
+    def __init__(self, redact: Redact | None, max_bytes: int) -> None:
+        self._redact = redact
+        self._max_bytes = max_bytes
+
+    def masked(self, name: str, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the arguments of the call `name` as they may be recorded."""
+        if self._redact is None or not arguments:
+            return arguments
+        try:
+            masked: object = self._redact(name, decode_output(_encode(dict(arguments))))
+            if isinstance(masked, Mapping):
+                return masked
+            problem = f"returned {type(masked).__name__} instead of a mapping"
+        except Exception as error:  # noqa: BLE001 - the boundary to the user's function
+            problem = f"raised {type(error).__name__}"  # its message may contain an argument
+        _log.warning("The redaction hook %s for call %r, so all its arguments are masked.", problem, name)
+        return dict.fromkeys(arguments, REDACTED)
+
+    def encode(self, name: str, arguments: Mapping[str, Any]) -> Payload | None:
+        """Return the masked arguments as a payload, or None if there are none."""
+        masked = dict(self.masked(name, arguments))
+        if not masked:
+            return None
+        data = _encode(masked)
+        excess = len(data) - self._max_bytes
+        if excess > 0:
+            sizes = {key: len(_encode(value)) for key, value in masked.items()}
+            for key in sorted(sizes, key=sizes.__getitem__, reverse=True):
+                if excess > 0:
+                    masked[key] = f"<{sizes[key]:,} bytes omitted>"
+                    excess -= sizes[key] - len(_encode(masked[key]))
+            data = _encode(masked)
+        return payload_of(data)
+
+
+@contextlib.contextmanager
+def tolerating_errors(name: str) -> Iterator[None]:
+    """Log and suppress an error in describing a call, such as an unknown message format. The call itself must not fail."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - providers and frameworks can add formats at any time
+        _log.warning("The trace of call %r is incomplete, because describing it raised %s.", name, type(error).__name__)
+
+
+def payload_of(data: bytes) -> Payload:
+    """Return the payload that holds `data`."""
+    return Payload(digest(data), len(data), data)
+
+
+def bound_arguments(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the given arguments of a call by parameter name. Positional arguments without a name are a list under the name of `*args`."""
+    if not args:
+        return dict(kwargs)
+    names, rest = _cached_parameters(fn) if inspect.isfunction(fn) and fn.__closure__ is None else _parameters(fn)
+    extra = {rest: list(args[len(names) :])} if len(args) > len(names) else {}
+    return {**dict(zip(names, args, strict=False)), **extra, **kwargs}
+
+
+def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
+    try:
+        parameters = inspect.signature(fn).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return [], "args"
+    names = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+    return names, next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), "args")
+
+
+_cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
+
+
+def encode_leniently(value: Any, max_bytes: int) -> bytes:
+    """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if it is too large, become a note."""
+    data = _encode(value)
+    return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
+
+
+def encode_view(view: Any, output: bytes) -> Payload | None:
+    """Encode a view of a result, or return None if it equals the result.
+
+    The encoding is a list of pieces. A piece is either literal bytes or the offset and length of a part of `output`, the encoded result,
+    so that a text that both contain is stored once.
+    """
+    data = _encode(view)
+    if data == output:
+        return None
+    pieces: list[bytes | tuple[int, int]] = []
+    done = 0
+    parts = [data] if data in output else _long_texts(view, 0)
+    for _, part in zip(range(_MAX_SHARED_TEXTS), parts, strict=False):
+        start, offset = data.find(part, done), output.find(part)
+        if start >= 0 and offset >= 0:
+            pieces += [data[done:start], (offset, len(part))]
+            done = start + len(part)
+    return payload_of(msgspec.msgpack.encode([*pieces, data[done:]]))
+
+
+def decode_view(view: bytes, output: bytes) -> Any:
+    """Return the value that `encode_view` encoded."""
+    pieces = _PIECES.decode(view)
+    return decode_output(b"".join(piece if isinstance(piece, bytes) else output[piece[0] : piece[0] + piece[1]] for piece in pieces))
+
+
+def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
+    if isinstance(value, (str, bytes)):
+        if len(value) >= _MIN_SHARED_CHARS:
+            yield value.encode(errors="replace") if isinstance(value, str) else value
+    elif isinstance(value, (dict, list)) and depth < _MAX_DEPTH:
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _long_texts(item, depth + 1)
+
+
+def _encode(value: Any) -> bytes:
+    """Encode any value. A part that is not data is replaced by the name of its type, because its `repr` may contain secrets."""
+    try:
+        return encode_output(value)
+    except OutputNotEncodable:
+        return encode_output(_encodable(value, ()))
+
+
+def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
+    if isinstance(value, str):
+        return plain_text(value)
+    if isinstance(value, (Mapping, list, tuple)) and len(enclosing) < _MAX_DEPTH and id(value) not in enclosing:
+        inner = (*enclosing, id(value))
+        if isinstance(value, Mapping):
+            return {plain_text(str(key)): _encodable(item, inner) for key, item in value.items()}
+        return [_encodable(item, inner) for item in value]
+    try:
+        encode_output(functools.reduce(lambda item, _: [item], enclosing, value))  # at its real depth
+    except OutputNotEncodable:
+        return f"<{type(value).__name__}>"
+    return value

@@ -1,0 +1,144 @@
+"""Scopes give every call of a step a path that is the same in each execution, even if other calls are replayed without running."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._protocol.journal import SEGMENT_BYTES
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import Cost
+
+__all__ = ["Scope", "agent_step", "current_scope"]
+
+_counting = threading.Lock()  # a step may call from several threads
+
+
+class Scope:
+    """A node in the tree of a step's calls: the step itself, a call, an agent run, or one turn of an agent.
+
+    Attributes:
+        path: The identity of this node.
+        parent: The enclosing node, or None for the step.
+        is_turn: Whether the calls in this scope stay together when the journal is rewound to an effect.
+        is_effect: Whether this is an effect in flight.
+        is_guarded: Whether this is an effect that has a guard.
+        is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never replayed.
+        is_pinned: Whether this node was open while an effect ran.
+        is_sequential: Whether the function of this call has made its own calls one at a time, and cancelled none.
+        is_queued: Whether this call is waiting for a thread.
+        holds_thread: Whether this call blocks a thread while it waits.
+        is_generated: Whether this node is a model call, contains one, or has spent tokens.
+        cost: The usage of this call without that of the traced calls inside it, or None if this node is not in the trace.
+    """
+
+    __slots__ = (
+        "_counts",
+        "_open_calls",
+        "cost",
+        "holds_thread",
+        "is_effect",
+        "is_fresh",
+        "is_generated",
+        "is_guarded",
+        "is_pinned",
+        "is_queued",
+        "is_sequential",
+        "is_turn",
+        "parent",
+        "path",
+    )
+
+    def __init__(self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False) -> None:
+        self.path = path
+        self.parent = parent
+        self.is_turn = is_turn
+        self.is_effect = False
+        self.is_guarded = False
+        self.is_fresh = False
+        self.is_pinned = False
+        self.is_sequential = True
+        self._open_calls = 0
+        self.is_queued = False
+        self.holds_thread = False
+        self.is_generated = False
+        self.cost: Cost | None = None
+        self._counts: Counter[bytes] = Counter()
+
+    def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
+        """Create the next child with this identity. Children with equal identities are numbered in the order of creation."""
+        key = digest_of_parts(*identity)
+        with _counting:
+            path = self._path_of(key)
+            self._counts[key] += 1
+        return Scope(path, self, is_turn=is_turn)
+
+    def next_path(self, *identity: bytes) -> bytes:
+        """Return the path that the next child with this identity will have."""
+        return self._path_of(digest_of_parts(*identity))
+
+    def restart(self) -> None:
+        """Number the children from the start again, because the function of this call runs again."""
+        self._counts.clear()
+
+    @contextmanager
+    def called_by(self, caller: Scope | None) -> Iterator[None]:
+        """Track this call as one that the function of `caller` makes."""
+        if caller is None or caller not in self.lineage():  # a child run inherits its parent's context
+            yield
+            return
+        with _counting:
+            caller._open_calls += 1
+            caller.is_sequential &= caller._open_calls == 1
+        try:
+            yield
+        except asyncio.CancelledError:
+            caller.is_sequential = False
+            raise
+        finally:
+            with _counting:
+                caller._open_calls -= 1
+
+    def mark_generated(self) -> None:
+        """Note that a model has contributed to the result of this node, and therefore to those of its ancestors."""
+        for scope in self.lineage():
+            scope.is_generated = True
+            if scope.is_fresh:  # a guard's model does not contribute to the result of the effect
+                return
+
+    def charge(self, cost: Cost) -> None:
+        """Attribute usage to the innermost traced call."""
+        if cost.tokens:
+            self.mark_generated()
+        with _counting:
+            for scope in self.lineage():
+                if scope.cost is not None:
+                    scope.cost += Cost(cost.tokens, cost.usd, 0.0, cost.known_usd)
+                    return
+
+    @property
+    def is_in_guard(self) -> bool:
+        """Whether this node is part of a guard's check."""
+        return any(scope.is_fresh for scope in self.lineage())
+
+    def lineage(self) -> Iterator[Scope]:
+        """Yield this scope and then its ancestors."""
+        scope: Scope | None = self
+        while scope is not None:
+            yield scope
+            scope = scope.parent
+
+    def _path_of(self, key: bytes) -> bytes:
+        return self.path + digest_of_parts(key, b"%d" % self._counts[key])[:SEGMENT_BYTES]
+
+
+current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=None)
+"""The call whose function is running, or None in the code of the step itself."""
+
+agent_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
+"""The step whose agent is running. Adapters set it, and a child run clears it so that its steps do not act as their parent."""

@@ -1,0 +1,182 @@
+"""The runs that a `RunManager` holds, and the interface through which it reports on them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+from agentraft_ray._protocol.messages import Announce
+from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.scheduler import ActiveRun
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.result import Commits
+from agentraft_ray.telemetry._tracing import RunTrace
+
+__all__ = ["Follower", "ManagedRun", "PendingRun", "PipelineFinder", "RunReport", "RunRequest"]
+
+P = TypeVar("P", bound=HostedPipeline)
+P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
+
+
+class PipelineFinder(Protocol[P_co]):
+    """A lookup of the pipeline for a run of which only the log is known."""
+
+    def __call__(self, admitted: Plan, /) -> Awaitable[P_co]:
+        """Return a pipeline with the fingerprint of `admitted`, or raise FingerprintMismatch."""
+
+
+class RunReport(NamedTuple):
+    """A finished run.
+
+    Attributes:
+        output: The encoded output of the last step, if the run succeeded.
+        commits: The verdict of each committed step, if the manager collects them.
+        run: The run as this manager executed it, or None if it was read from the log.
+    """
+
+    state: RunState
+    output: bytes | None
+    commits: Commits | None
+    run: ManagedRun[Any] | None
+
+
+class Follower(Protocol):
+    """A caller that is notified about a run. The methods must not block or raise. `finished` and `failed` are the last calls."""
+
+    @property
+    def is_cancelled(self) -> bool:
+        """True while the task that waits for the run is being cancelled."""
+
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        """Events follow from log position `index` on. Earlier events are in the log. `admitted` is set if the run was just created."""
+
+    def event(self, run_id: str, announce: Announce) -> None:
+        """Receive an event."""
+
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        """The run waits for a long time, or was released. Return True to keep following it."""
+
+    def finished(self, report: RunReport) -> None:
+        """The end of the run is in its log."""
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        """The manager cannot continue the run. Its log is unchanged, so it can be resumed."""
+
+
+@dataclass(slots=True)
+class RunRequest(Generic[P]):
+    """A request to start or continue a run.
+
+    Attributes:
+        hosted: The pipeline. Required with a task; otherwise None lets the manager find it.
+        task: The task of the run, or None if the run must already exist.
+        listening: Whether the follower receives events.
+        budget: The budget of a new run, instead of the pipeline's.
+        trace: The context of the caller's span, or "".
+        restart: Whether to start a new epoch if the run is waiting here, so that its verifiers and services are tried again.
+        passive: Whether to leave the run unclaimed while it waits for an operator, or for a decision under another live owner.
+    """
+
+    run_id: str
+    hosted: P | None
+    task: TaskRecord | None = None
+    follower: Follower | None = None
+    listening: bool = False
+    budget: BudgetSpec | None = None
+    trace: str = ""
+    restart: bool = False
+    passive: bool = False
+
+    def followers(self) -> dict[Follower, bool]:
+        """Return the follower in the form of `ManagedRun.followers`."""
+        return {} if self.follower is None else {self.follower: self.listening}
+
+
+@dataclass(slots=True, eq=False)
+class PendingRun(Generic[P]):
+    """A run that a manager is restoring, or watching until it can be claimed.
+
+    Attributes:
+        rewound: A description of the records that the log has lost, or "".
+        passive: See `RunRequest`.
+        yields_until: The event loop time until which a passive run is left to another live owner, whatever it waits for.
+        is_released: Whether its last follower has given it up.
+        is_stale: Whether it has changed since the current attempt to claim it started.
+        watch: The wait for a change in the store, while the run cannot be claimed.
+    """
+
+    run_id: str
+    followers: dict[Follower, bool]
+    hosted: P | None = None
+    context: contextvars.Context = field(default_factory=contextvars.copy_context)
+    rewound: str = ""
+    passive: bool = False
+    yields_until: float = 0.0
+    is_released: bool = False
+    is_stale: bool = False
+    has_warned: bool = False
+    watch: asyncio.Future[None] | None = None
+    task: asyncio.Task[None] | None = None
+
+    def wake(self) -> None:
+        """Have the run checked again."""
+        self.is_stale = True
+        if self.watch is not None and not self.watch.done():
+            self.watch.set_result(None)
+
+
+class ManagedRun(ActiveRun, Generic[P]):
+    """A run that a manager has claimed.
+
+    Attributes:
+        followers: The callers to notify, and whether each has asked for events.
+        listeners: The followers that currently receive events.
+        joining: The followers that receive events once their marker has passed through the machine, in order.
+        is_reported: Whether all followers have been told about the current wait.
+        context: The context variables of the submitter, which steps in the same process see.
+        lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
+        rewound_at: The length of the log when a loss of records was detected, or 0.
+        stopping: The tasks of cancelled steps and verifiers in this process, which may still be cleaning up.
+    """
+
+    __slots__ = ("context", "followers", "is_reported", "joining", "lapses", "listeners", "rewound_at", "stopping")
+    hosted: P
+
+    def __init__(
+        self,
+        hosted: P,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        followers: dict[Follower, bool] | None = None,
+        context: contextvars.Context | None = None,
+        listening: bool = False,
+    ) -> None:
+        self.followers = {} if followers is None else followers
+        self.listeners = [follower for follower, listens in self.followers.items() if listens]
+        super().__init__(hosted, state, store, cipher, trace, listening=listening or bool(self.listeners))
+        self.context = contextvars.copy_context() if context is None else context
+        self.lapses = self.rewound_at = 0
+        self.is_reported = False
+        self.joining: list[Follower] = []
+        self.stopping: list[asyncio.Task[None]] = []
+
+    @property
+    def is_cancelled(self) -> bool:
+        """True if a caller that waits for the run is being cancelled, as when the event loop shuts down."""
+        return any(follower.is_cancelled for follower in self.followers)
+
+    def remove(self, follower: Follower) -> None:
+        """Stop notifying a follower."""
+        self.followers.pop(follower, None)
+        if follower in self.listeners:
+            self.listeners = [other for other in self.listeners if other != follower]

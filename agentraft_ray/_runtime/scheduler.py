@@ -1,0 +1,624 @@
+"""The scheduler: advances the runs that this process owns. Answers and time go in; appends, calls and events come out.
+
+It hosts the protocol's machines, thousands of them, and never waits: it feeds a machine, judges by rules if that takes no time, passes work
+to an executor, and queues appends, which its host writes in batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Generic, Protocol, TypeVar
+
+import msgspec
+
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import (
+    AcquirePermit,
+    Announce,
+    AnyCommand,
+    AnyEvent,
+    Call,
+    CallAcknowledged,
+    CancelAttempt,
+    PermitDenied,
+    PermitGranted,
+    Ready,
+    ReleasePermit,
+    RunStep,
+    ShutScope,
+    StepCalled,
+    StepRaised,
+    StepReturned,
+    Tick,
+    VerdictReturned,
+    Verify,
+)
+from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted, Wait, abbreviated, in_words
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.commands import command_event
+from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
+from agentraft_ray._runtime.judging import waits_long
+from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
+from agentraft_ray._runtime.run_log import append_entry
+from agentraft_ray._runtime.sanitize import described, misfit_verdict
+from agentraft_ray._tracebacks import without_verdicts
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import OutputMismatch, StoreError
+from agentraft_ray.result import Commits
+from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
+from agentraft_ray.telemetry._tracing import RunTrace
+from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
+
+__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class ActiveRun:
+    """One run, from a claimed state until it finishes, waits, or has another owner.
+
+    `acknowledged` = the store's answer to its last append.
+    `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
+    `recording` = what waits until inner calls of its steps are in the log, by number.
+    `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
+    """
+
+    __slots__ = (
+        "acknowledged",
+        "announced_waits",
+        "calls",
+        "commits",
+        "hosted",
+        "is_draining",
+        "is_gone",
+        "machine",
+        "outputs",
+        "ready",
+        "recording",
+        "run_id",
+        "seen",
+        "state",
+        "task",
+        "trace",
+        "wake_at",
+    )
+
+    def __init__(
+        self,
+        hosted: HostedPipeline,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        listening: bool = False,
+    ) -> None:
+        self.run_id = state.run_id
+        self.hosted = hosted
+        self.state = state
+        self.task = task_copy(state.task)  # for rules of this process alone
+        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        compiled = hosted.compiled
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
+        self.commits: Commits | None = None  # for hosts that make its result
+        self.ready: Ready | None = None
+        self.calls: dict[int, Any] = {}
+        self.recording: dict[int, asyncio.Future[CallAcknowledged | None]] | None = None
+        self.seen: set[str] | None = None
+        self.announced_waits: tuple[Wait, ...] | None = None
+        self.wake_at: float | None = None
+        self.acknowledged = Answer(AnswerKind.APPENDED, state.token, state.index, state.head)
+        self.trace = trace
+        if trace is not None:
+            trace.follow(state.token.epoch, state.traced_epochs[0])
+        if hosted.counter is not None:
+            hosted.counter.began()
+        self.is_draining = False
+        self.is_gone = False
+
+    def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
+        """The append is stored. The commands that may now be carried out, and how many steps it committed."""
+        ready = self.ready
+        assert ready is not None
+        self.ready = None
+        self.acknowledged = answer
+        position, counter, commits = ready.index, self.hosted.counter, 0
+        for record in ready.decided:
+            if counter is not None:
+                counter.note(self.state, record)
+            if type(record) is StepCommitted:
+                commits += 1
+                data = record.output.data
+                if data is None:
+                    data = next((blob for digest, blob in ready.blobs if digest == record.output.digest), None)
+                if data is not None:
+                    self.outputs.keep(record.certificate.step, position, data)
+            elif type(record) is RunFinished or type(record) is RunParked:
+                _log_end(self.run_id, record)
+            if self.commits is not None:
+                self.commits.note(record)
+            position += 1
+        if self.trace is not None:
+            self.trace.appended(ready.decided)
+        return ready.commands, commits
+
+    def call_acknowledged(self, answer: CallAcknowledged) -> None:
+        """An inner call of a step is in the log: its caller continues."""
+        done = None if self.recording is None else self.recording.pop(answer.number, None)
+        if done is not None and not done.done():
+            done.set_result(answer)
+
+    def leave(self) -> None:
+        """This process drives it no more. Steps that still run may record nothing."""
+        self.is_gone = True
+        for done in (self.recording or {}).values():
+            if not done.done():
+                done.set_result(None)
+
+
+def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
+    """Log why a run failed, or what it waits for: its result may have no reader."""
+    about = {"run_id": run_id}
+    if isinstance(record, RunParked):
+        is_trouble = any(wait.kind == "verifier" for wait in record.waits)
+        _log.log(
+            logging.WARNING if is_trouble else logging.INFO,
+            "run %s waits for %s",
+            run_id,
+            in_words(abbreviated(without_verdicts(reason)) for reason in record.reasons),
+            extra=about,
+        )
+    elif record.outcome == "failed" and record.error is not None:
+        _log.warning("run %s failed: %s: %s", run_id, record.error.kind, without_verdicts(record.error.message), extra=about)
+
+
+R = TypeVar("R", bound=ActiveRun)
+R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
+
+
+class Executor(Protocol[R_contra]):
+    """Carries out the calls of runs. Each is answered with the protocol's own event, through `Scheduler.answered`."""
+
+    def run_step(self, run: R_contra, command: RunStep) -> None:
+        """Run a step function."""
+
+    def verify(self, run: R_contra, command: Verify) -> None:
+        """Call a verifier."""
+
+    def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
+        """Stop the work on a call. Return the event that reports its cost, if that is already known."""
+
+    def spent(self, run: R_contra) -> Cost:
+        """Return the cost of the run's open calls so far, as far as it is known."""
+
+
+class SchedulerHost(Protocol[R_contra]):
+    """The receiver of a scheduler's output, which is `RunManager`."""
+
+    def on_append(self) -> None:
+        """`Scheduler.appends` has new entries."""
+
+    def on_timer(self, due: float) -> None:
+        """`Scheduler.tick` must be called by this time, in seconds since the epoch."""
+
+    def on_event(self, run: R_contra, announce: Announce) -> None:
+        """A run has an event."""
+
+    def on_ending(self, run: R_contra) -> None:
+        """A run with child runs is about to end. Cancel them, then call `Scheduler.append`."""
+
+    def on_finished(self, run: R_contra) -> None:
+        """The end of a run is in its log."""
+
+    def on_waiting(self, run: R_contra) -> None:
+        """A run waits for a long time, or was released if it `is_gone`."""
+
+    def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
+        """The store has rejected an append, and the run was dropped. It may have a new owner."""
+
+    def on_broken(self, run: R_contra, error: Exception) -> None:
+        """A run cannot continue here, and was dropped."""
+
+
+def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
+    """Return the verdict of rules that take no time, or None if the executor must call a verifier."""
+    if command.output is None or command.output.data is None or command.previous:  # a large output may be in the store only
+        return None
+    hosted, step, data = run.hosted, command.step, command.output.data
+    known = hosted.block[step % hosted.width]
+    verifier = known.instant_verifier
+    if verifier is None:
+        return None
+    try:
+        try:
+            output = known.output_type.decode(data, is_new=True)
+        except OutputMismatch as error:
+            return hosted.checked(misfit_verdict(error))
+        if len(data) > _SHORT_BYTES and is_long(output):
+            return None
+        history = History(run.outputs, step, {})
+        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, command.attempt, command.timeout_s))
+    except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
+        verdict = fault(error, described(error), verifier.name, Spending())
+    return None if verdict is None else hosted.checked(verdict)
+
+
+_SHORT_BYTES = 1_000  # no output of at most so many is long
+_DRAIN_S = 5.0  # how long a run that is cancelled or drained may take to record that
+_EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
+_TIMERS_PER_RUN = 4
+_TIMERS_SPARE = 256
+
+
+class Scheduler(Generic[R]):
+    """The active runs of one owner. `clock` gives seconds since the epoch."""
+
+    def __init__(
+        self, clock: Callable[[], float], cipher: Cipher, executor: Executor[R], host: SchedulerHost[R], drain_s: float | None = None
+    ) -> None:
+        self.clock = clock
+        self.drain_s = _DRAIN_S if drain_s is None else drain_s
+        self.cipher = cipher
+        self.executor = executor
+        self.runs: dict[str, R] = {}
+        self.appends: list[R] = []  # runs whose next append waits to be sent
+        self.host = host
+        self.is_draining = False
+        self.commits = 0  # of all runs, since this process started
+        # Calls that the breaker itself will answer, by identity: two runs of one owner number their calls alike.
+        self._asked: dict[int, tuple[Call, R]] = {}
+        self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
+        self._events: list[tuple[R, AnyEvent]] = []  # for the next round of `advance`
+        self._recorded = 0
+        self._timers: list[tuple[float, str]] = []
+        self._seen_at = 0.0
+
+    # --- runs come and go ----------------------------------------------------------------------------------------------------
+
+    def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
+        """Accept a run that this owner has claimed, and continue it."""
+        self.runs[run.run_id] = run
+        now = self.clock()
+        try:
+            if self.is_draining:
+                self._drain(run, now)
+            else:
+                run.machine.start(now)
+                for command in commands:
+                    self._command(run, command, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._broke(run, error)
+
+    def park(self, run: R, record: RunParked) -> None:
+        """Accept a run that this owner has claimed, and park it without starting any of its steps."""
+        self.runs[run.run_id] = run
+        run.machine.persist(record)
+        self._go(run)
+
+    def take(self, run_id: str, commands: Iterable[Command]) -> None:
+        """Commands from outside have come for a run."""
+        self._deliver()
+        run = self.runs.get(run_id)
+        if run is None:
+            return
+        now = self.clock()
+        try:
+            for command in commands:
+                self._command(run, command, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._broke(run, error)
+
+    def drain(self) -> None:
+        """Release every run; each leaves when its last append is stored."""
+        self.is_draining = True
+        for run in list(self.runs.values()):
+            self.release(run)
+
+    def release(self, run: R) -> None:
+        """Release one run: its work is stopped, and its log says that it waits for an owner."""
+        self._deliver()
+        now = self.clock()
+        try:
+            self._drain(run, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._broke(run, error)
+
+    def _drain(self, run: R, now: float) -> None:
+        if not run.is_draining:
+            run.is_draining = True
+            run.machine.late = run.machine.late + self.executor.spent(run)
+            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
+
+    def _broke(self, run: R, error: Exception) -> None:
+        """Drop a run that cannot continue, without effect on the others."""
+        self.drop(run)
+        self.host.on_broken(run, error)
+
+    def drop(self, run: R) -> None:
+        """Forget a run: it has another owner, or is claimed again. Its work is cancelled."""
+        run.leave()
+        if self.runs.get(run.run_id) is run:
+            del self.runs[run.run_id]
+        for number in list(run.calls):
+            self.executor.cancel(run, number)
+        for permit in run.machine.permits():
+            run.hosted.breakers.settle(permit, "released", self.clock())
+        if run.trace is not None:
+            run.trace.end()
+
+    # --- what comes in -------------------------------------------------------------------------------------------------------
+
+    def answered(self, run: R, event: AnyEvent, step: int) -> None:
+        """`feed` one answer, and `advance`."""
+        self.feed(run, event, step)
+        self.advance()
+
+    def feed(self, run: R, event: AnyEvent, step: int) -> None:
+        """The executor has answered a call about `step`; `advance` must follow. Answers to cancelled calls count too: the machine books
+        what they cost."""
+        if run.is_gone:
+            return
+        known = run.hosted.block[step % run.hosted.width]
+        try:
+            if type(event) is StepReturned:
+                known.has_returned = True
+            elif type(event) is VerdictReturned:
+                event = _noted(run, step, event)
+            elif type(event) is StepRaised and event.outage is not None and known.has_returned:
+                event = msgspec.structs.replace(event, outage=msgspec.structs.replace(event.outage, has_answered=True))
+            self._events.append((run, event))
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._broke(run, error)
+
+    def _deliver(self) -> None:
+        """Feed the queued events to their machines. Call this before anything that can end a run, because events carry costs."""
+        events, self._events = self._events, []
+        now = self.clock()
+        for run, event in events:
+            try:
+                if not run.is_gone:
+                    run.machine.feed(event, now)
+                    self._due[run] = None
+                elif type(event) is PermitGranted:
+                    run.hosted.breakers.settle(event.permit, "released", now)
+            except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                self._broke(run, error)
+
+    def record(self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]) -> None:
+        """Append an inner call of a running step. `done` gets the answer then; None if the step is no longer awaited: it must do nothing
+        else."""
+        self._deliver()
+        if run.is_gone or not run.machine.waits_for(event.call):
+            done.set_result(None)
+        else:
+            number = self._recorded = self._recorded + 1
+            if run.recording is None:
+                run.recording = {}
+            run.recording[number] = done
+            event = msgspec.structs.replace(event, number=number)
+        self.answered(run, event, -1)
+
+    def permitted(self, event: PermitGranted | PermitDenied) -> None:
+        """The breaker itself has answered."""
+        run = self._asked.pop(id(event.call), (None, None))[1]
+        if run is not None:
+            self._events.append((run, event))
+            self.advance()
+
+    def append(self, run: R) -> None:
+        """Queue the append that a run is ready for."""
+        if not run.is_gone:
+            self.appends.append(run)
+            self.host.on_append()
+
+    def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
+        """The appends that wait, at most `max_runs` of them, as they go to the store."""
+        taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
+        cipher = self.cipher
+        return [(run, append_entry(run.run_id, run.ready, cipher)) for run in taken if run.ready is not None]
+
+    def appended(self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]) -> None:
+        """The store has answered; each run alone."""
+        now = self.clock()
+        for (run, _), answer in zip(taken, answers, strict=True):
+            if run.is_gone:
+                continue
+            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.APPENDED:
+                self.refused(run, answer)
+                continue
+            try:
+                commands, commits = run.appended(answer)
+                self.commits += commits
+                self._act(run, commands, now)
+            except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                self._broke(run, error)
+        self.advance()
+
+    def refused(self, run: R, answer: Answer | StoreError) -> None:
+        """The store has not taken what the run is ready for."""
+        if not run.is_gone:
+            self.drop(run)
+            self.host.on_refused(run, answer)
+
+    def tick(self) -> None:
+        """Time has passed."""
+        self._deliver()
+        now = self._seen_time()
+        if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:  # most of them are of runs that are over
+            runs = self.runs
+            self._timers = [one for one in self._timers if one[1] in runs and runs[one[1]].wake_at == one[0]]
+            heapq.heapify(self._timers)
+        while self._timers and self._timers[0][0] <= now:
+            due, run_id = heapq.heappop(self._timers)
+            run = self.runs.get(run_id)
+            if run is not None and run.wake_at == due:
+                run.wake_at = None
+                self.answered(run, Tick(), -1)
+
+    @property
+    def next_tick(self) -> float | None:
+        """When `tick` is due next, seconds since the epoch; None where no run waits for a time."""
+        return self._timers[0][0] if self._timers else None
+
+    def _seen_time(self) -> float:
+        """The time now; where the clock was set back, the timers follow."""
+        now = self.clock()
+        if now < self._seen_at:
+            self._set_back(self._seen_at - now)
+        self._seen_at = now
+        return now
+
+    def _set_back(self, by_s: float) -> None:
+        """The clock was set back: the timers are due as much earlier, or runs would wait until it has caught up."""
+        self._timers = [(due - by_s, run_id) for due, run_id in self._timers]
+        for run in self.runs.values():
+            if run.wake_at is not None:
+                run.wake_at -= by_s
+
+    # --- one run -------------------------------------------------------------------------------------------------------------
+
+    def _command(self, run: R, command: Command, now: float) -> None:
+        if run.seen is None:
+            run.seen = set()
+        if command.id not in run.seen:
+            run.seen.add(command.id)
+            run.machine.feed(command_event(run.run_id, command, self.cipher), now)
+
+    def _go(self, run: R) -> None:
+        self._due[run] = None
+        self.advance()
+
+    def advance(self) -> None:
+        """Act on all that is ready in the runs that were fed, up to the next append of each; one is in flight at most.
+
+        All runs go through each stage together, which takes less CPU than advancing one run after another.
+        """
+        while self._due or self._events:
+            if self._events:
+                self._deliver()
+            due, self._due = self._due, {}
+            has_appends = False
+            for run in due:
+                if run.ready is not None or run.is_gone:
+                    continue
+                try:
+                    commands = run.machine.take_commands()
+                    if commands is None:
+                        run.ready = run.machine.take_ready()
+                        if run.state.finished is not None and run.state.children:
+                            self.host.on_ending(run)
+                        else:
+                            self.appends.append(run)
+                            has_appends = True
+                    elif commands:
+                        self._act(run, commands, self.clock())
+                    else:
+                        self._rest(run)
+                except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                    self._broke(run, error)
+            if has_appends:
+                self.host.on_append()
+
+    def _rest(self, run: R) -> None:
+        """There is nothing to do for a run now: others work for it, it waits, or it is over."""
+        if run.state.finished is not None:
+            self._leave(run)
+            self.host.on_finished(run)
+            return
+        wake_at = run.machine.wake_at
+        if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
+            self._seen_time()
+            run.wake_at = wake_at
+            heapq.heappush(self._timers, (wake_at, run.run_id))
+            if self._timers[0][0] == wake_at:
+                self.host.on_timer(wake_at)
+        parked = run.state.parked
+        if parked is not None and run.is_draining:  # also a run that waited for something else before: its log says for what
+            self._leave(run)
+            self.host.on_waiting(run)
+        elif parked is None:
+            run.announced_waits = None
+        elif parked != run.announced_waits and run.machine.idle and self._waits_long(run, wake_at):
+            run.announced_waits = parked
+            self.host.on_waiting(run)
+
+    def _waits_long(self, run: R, wake_at: float | None) -> bool:
+        """Whether observers should get this wait: a breaker's cooldown passes by itself, as most waits for a verifier do."""
+        return wake_at is None or waits_long(run.state, wake_at - self.clock(), run.hosted.compiled.limits)
+
+    def _leave(self, run: R) -> None:
+        run.leave()
+        if run.trace is not None:
+            run.trace.end()
+        if self.runs.get(run.run_id) is run:
+            del self.runs[run.run_id]
+
+    def _act(self, run: R, commands: Iterable[AnyCommand], now: float) -> None:
+        machine, breakers = run.machine, run.hosted.breakers
+        self._due[run] = None
+        for command in commands:
+            kind = type(command)
+            if kind is ReleasePermit:
+                breakers.settle(command.permit, command.outcome, now)  # type: ignore[union-attr]
+            elif kind is RunStep:
+                if machine.waits_for(command.call):  # type: ignore[union-attr]
+                    self.executor.run_step(run, command)  # type: ignore[arg-type]
+            elif kind is AcquirePermit:
+                answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
+                if answer is not None:
+                    self._events.append((run, answer))
+                else:
+                    self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
+            elif kind is Verify:
+                self._verify(run, command)  # type: ignore[arg-type]
+            elif kind is ShutScope:
+                breakers.shut(command.scope, command.for_s)  # type: ignore[union-attr]
+            elif kind is Announce:
+                self.host.on_event(run, command)  # type: ignore[arg-type]
+            elif kind is CallAcknowledged:
+                run.call_acknowledged(command)  # type: ignore[arg-type]
+            elif kind is CancelAttempt:
+                self._cancel(run, command, now)  # type: ignore[arg-type]
+
+    def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
+        event = self.executor.cancel(run, command.call.number)
+        if event is not None:
+            run.machine.feed(event, now)
+
+    def _verify(self, run: R, command: Verify) -> None:
+        if not run.machine.waits_for(command.call):
+            return
+        verdict = None if command.trace else _instant_verdict(run, command)  # a trace is read from the store
+        if verdict is None:
+            self.executor.verify(run, command)
+            return
+        if run.trace is not None:
+            run.trace.asked(command)
+        self._events.append((run, _noted(run, command.step, VerdictReturned(command.call, verdict))))
+
+
+def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
+    """Trace and count a verdict. If the verifier is unavailable, the returned event reports whether it has ever worked here."""
+    hosted, result = run.hosted, event.result
+    if run.trace is not None:
+        run.trace.judged(event)
+    if result is None:
+        return event
+    if hosted.counter is not None:
+        hosted.counter.judged(step, result)
+    known = hosted.block[step % hosted.width]
+    if not known.was_judged:
+        known.was_judged = result.kind is not VerdictKind.FAULT
+    elif result.failure is not None:
+        failure = msgspec.structs.replace(result.failure, has_answered=True)
+        return msgspec.structs.replace(event, result=replace(result, failure=failure))
+    return event

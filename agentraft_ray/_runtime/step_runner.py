@@ -1,0 +1,597 @@
+"""Runs step functions, in one process and in workers: async ones on the event loop, sync ones in threads. The outcome is an event.
+
+A pool of tasks runs one job after the other, so that a step that never waits needs no task of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Protocol, Self, TypeVar
+
+import msgspec
+
+from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._runtime.child_runs import ChildDefinitions
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, StepFunction
+from agentraft_ray._runtime.journal.bridges import AttemptOver, HostLoop
+from agentraft_ray._runtime.journal.execution import Execution, Recorder
+from agentraft_ray._runtime.journal.failures import is_final, unavailable_service
+from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.journal.step_journal import StepJournal
+from agentraft_ray._runtime.loop_watchdog import WatchedLoop
+from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray._runtime.sanitize import described, plain_text, traceback_of
+from agentraft_ray._runtime.step_threads import StepThreads
+from agentraft_ray._tracebacks import at_work, without_verdicts
+from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import FREE, Cost, FailureCause
+from agentraft_ray.telemetry._logs import running_step
+
+__all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "ends_us"]
+
+
+T = TypeVar("T")
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class StepHost(Protocol):
+    """What a running step needs of the executor or worker that started it."""
+
+    def recorder(self) -> Recorder:
+        """The way to the owner of the run, for inner calls."""
+
+    def stop(self, running: RunningStep) -> None:
+        """Stop an attempt that is suspended or has timed out, and report `running.ended()`."""
+
+
+class RunningStep:
+    """One attempt at a step function, with its clock and its bill. `call` is its id at the host; it is in the event.
+
+    The clock starts when the function does: waiting for a thread does not count. `replay` is the history for its journal.
+    """
+
+    __slots__ = (
+        "_began",
+        "_billed",
+        "_compiled",
+        "_coroutine",
+        "_ctx",
+        "_function",
+        "_host",
+        "_journal",
+        "_loop",
+        "_replay",
+        "_runner",
+        "_stopped_s",
+        "_stops",
+        "_thread",
+        "_timer",
+        "call",
+        "is_async",
+        "timeout_s",
+    )
+
+    def __init__(
+        self,
+        runner: StepRunner,
+        call: Any,
+        compiled: CompiledPipeline,
+        step: int,
+        ctx: StepContext,
+        timeout_s: float | None,
+        host: StepHost,
+        replay: Replay,
+    ) -> None:
+        function: StepFunction = compiled.functions[step % compiled.plan.width]
+        self.call = call
+        self.timeout_s = timeout_s
+        self.is_async = function.is_async
+        self._runner = runner
+        self._function = function
+        self._ctx = ctx
+        self._host = host
+        self._compiled = compiled
+        self._replay = replay
+        self._stops: tuple[int, float] = (0, 0.0)  # how many calls have stopped the clock, and since when
+        self._stopped_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._began = 0.0
+        self._billed = FREE
+        self._coroutine: Any = None  # what runs, to report where a step hangs
+        self._thread: int | None = None
+        self._journal: StepJournal | None = None
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
+        return self
+
+    def __reduce__(self) -> Any:
+        """A step may send its context to another process, which cannot record anything."""
+        return _Elsewhere, ()
+
+    async def run(self) -> StepReturned | StepRaised:
+        """Run to its end. Whatever the function raises is a value here; only cancellation passes through.
+
+        The host calls `watch_timeout` when an async function first suspends. For a sync function the timer is set here.
+        """
+        ctx = self._ctx
+        self._loop = asyncio.get_running_loop()
+        ctx.host = self
+        labelled = running_step.set(ctx)
+        try:
+            if self.is_async:
+                self._began = time.perf_counter()
+                output = self._function.fn(ctx)
+            else:
+                await self._runner.threads.take_room()
+                self._began = time.perf_counter()
+                self.watch_timeout()
+                output = await self._runner.threads.call(self._in_thread, ctx)
+                self._thread = None
+            if self.is_async or inspect.isawaitable(output):
+                self._coroutine = output
+                output = await output
+            if self._replay.effects:
+                await self.journal.check_output()
+            event = self._returned(output)
+        except BaseException as error:
+            if ends_us(error):
+                raise
+            event = self.raised(error)
+        finally:
+            self._close()
+            running_step.reset(labelled)
+        if self._journal is not None:
+            await self._journal.execution.flush()
+        return event
+
+    def _close(self) -> None:
+        if self._journal is None:
+            self._ctx.host = _OVER
+        else:
+            self._journal.execution.close()
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _in_thread(self, ctx: StepContext) -> Any:
+        self._thread = threading.get_ident()
+        return self._function.fn(ctx)
+
+    @property
+    def journal(self) -> StepJournal:
+        """The journal of this execution. It is created at the first call, since most steps make none."""
+        with _changing:  # the step may call from several threads
+            if self._journal is None:
+                if self._ctx.host is _OVER:  # a copy of the context
+                    raise AttemptOver
+                self._journal = self._create_journal()
+        return self._journal
+
+    def _create_journal(self) -> StepJournal:
+        function, compiled, replay = self._function, self._compiled, self._replay
+        root = Scope()
+        if function.votes:  # the samples of a vote share the step's journal
+            root = root.child(b"sample %d" % self._ctx.sample)
+            replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
+        loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
+        execution = Execution(
+            loop, self, self._host.recorder(), replay, compiled.limits, compiled.plan.policies.outage_timeout_s, compiled.redact
+        )
+        restriction = "votes" if function.votes else ""
+        return StepJournal(execution, root, replay, self._runner.children, restriction)
+
+    def note_cost(self, cost: Cost) -> None:
+        """Attribute usage that the step has charged to the call that is running, if there is one."""
+        if self._journal is not None:
+            self._journal.scope.charge(cost)
+
+    def suspend(self) -> None:
+        """See `HostedAttempt`."""
+        self._host.stop(self)
+
+    @contextmanager
+    def clock_stopped(self) -> Iterator[None]:
+        """See `HostedAttempt`."""
+        count, since = self._stops
+        self._stops = (count + 1, since if count else time.perf_counter())
+        try:
+            yield
+        finally:
+            count, since = self._stops
+            self._stops = (count - 1, since)
+            if count == 1:
+                self._stopped_s += time.perf_counter() - since
+
+    def watch_timeout(self) -> None:
+        """Stop the step when its time is up. Time spent waiting for an unavailable service does not count."""
+        left_s = self.left_s()
+        if self._timer is not None:
+            self._timer.cancel()
+        if left_s is not None:
+            self._timer = self._loop.call_later(max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout)
+
+    def _check_timeout(self) -> None:
+        if (self.left_s() or 0.0) > 0.0:
+            self.watch_timeout()
+        else:
+            self.suspend()
+
+    @property
+    def context(self) -> StepContext:
+        """What the function was called with."""
+        return self._ctx
+
+    def left_s(self) -> float | None:
+        """How much of its time a running step has left; None where it has no bound."""
+        if self.timeout_s is None:
+            return None
+        count, since = self._stops
+        return self.timeout_s + self._stopped_s - ((since if count else time.perf_counter()) - (self._began or time.perf_counter()))
+
+    def expire(self) -> None:
+        """End the attempt now, as its timeout would. Tests use this to time out at an exact point."""
+        self._loop.call_soon_threadsafe(self._host.stop, self)
+
+    def bill(self) -> Cost:
+        """What the attempt has used since this was last asked."""
+        used = self._ctx.cost
+        seconds = time.perf_counter() - self._began if self._began else 0.0
+        if used is FREE and self._billed is FREE:  # it has booked nothing, as most steps
+            self._billed = Cost(0, 0.0, seconds)
+            return self._billed
+        try:
+            total = Cost.of(used.tokens, used.usd, used.seconds + seconds, used.known_usd)
+        except (TypeError, ValueError, AttributeError):  # the step has replaced `ctx.cost`
+            total = Cost(0, None, seconds)
+        part = total if self._billed is FREE else total.less(self._billed)
+        self._billed = total
+        return part
+
+    def raised(self, error: BaseException) -> StepRaised:
+        """The event for an attempt that ended in `error`."""
+        final = is_final(error)
+        return self._raised(FailureCause.NON_RETRYABLE if final else FailureCause.RAISED, described(error), final=final, error=error)
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether its journal has stopped it, as opposed to its timeout."""
+        return self._journal is not None and self._journal.execution.pause is not None
+
+    def ended(self) -> StepRaised | StepAsked:
+        """Return the event for an attempt that the host stops: it was suspended, or has timed out."""
+        self._close()
+        pause = None if self._journal is None else self._journal.execution.pause
+        if pause is not None and pause.error is not None:
+            return msgspec.structs.replace(self.raised(pause.error), waited_s=pause.waited_s)
+        if pause is not None:
+            return StepAsked(self.call, self.bill(), pause.children, pause.children_due)
+        place = at_work(self._coroutine, self._thread)
+        where = f"; it was at {place}" if place else ""
+        return self._raised(FailureCause.TIMED_OUT, f"it did not return within {self.timeout_s} s{where}")
+
+    def called_off(self) -> StepRaised:
+        """The event for an attempt that is no longer awaited: it only carries the bill."""
+        self._close()
+        return StepRaised(self.call, FailureCause.RAISED, "it was cancelled", self.bill())
+
+    def _returned(self, output: Any) -> StepReturned | StepRaised:
+        max_bytes = self._runner.max_bytes
+        try:
+            data = self._function.output_type.encode(output)
+        except OutputNotEncodable as error:
+            return self._raised(FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}"))
+        except Exception as error:  # noqa: BLE001 - the boundary to the user's code: their types take part in encoding
+            return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
+        if len(data) > max_bytes:
+            message = f"PayloadTooLarge: the output is {len(data):,} bytes, over {max_bytes:,}; store it elsewhere and return a reference"
+            return self._raised(FailureCause.TOO_LARGE, message, final=True)
+        return StepReturned(self.call, data, self.bill())
+
+    def _raised(self, cause: FailureCause, message: str, *, final: bool = False, error: BaseException | None = None) -> StepRaised:
+        """The event; it is also logged in this process, where the author of the step looks first."""
+        ctx, traceback = self._ctx, "" if error is None else traceback_of(error)
+        execution = None if self._journal is None else self._journal.execution
+        away = None if error is None or final else unavailable_service(error) if execution is None else execution.outage_in(error)
+        about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
+        if away is None:
+            logged = without_verdicts(f"{message}\n{traceback}" if traceback else message)
+            _log.warning("run %s: step %r failed, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about)
+        else:  # where that was raised is of no interest, and it may come again and again
+            _log.warning(
+                "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about
+            )
+        causes = () if execution is None or error is None else execution.causes_of(error, is_outage=away is not None)
+        return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)
+
+
+class _NoHost:
+    """The host of a context that cannot make calls."""
+
+    def note_cost(self, cost: Cost) -> None:
+        """Do nothing, because no call is running."""
+
+
+class _Elsewhere(_NoHost):
+    """What the context of a step has in the place of its host in another process."""
+
+    @property
+    def journal(self) -> StepJournal:
+        raise AgentRaftError("the context of a step was sent to another process, where it can call nothing: do that in the step itself")
+
+
+class _Over(_NoHost):
+    """What the context of a step has in the place of its host when the step is over."""
+
+    @property
+    def journal(self) -> StepJournal:
+        raise AttemptOver
+
+
+_OVER = _Over()
+_MIN_TIMER_S = 0.05
+_changing = threading.Lock()
+
+
+def ends_us(error: BaseException) -> bool:
+    """Whether an exception from user code is meant for this task or this process, and is not a failure of that code."""
+    if isinstance(error, asyncio.CancelledError):
+        task = asyncio.current_task()
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt)
+
+
+class StepRunner:
+    """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
+
+    def __init__(self, threads: StepThreads, max_bytes: int, children: ChildDefinitions | None = None) -> None:
+        self.threads = threads
+        self.max_bytes = max_bytes
+        self.children = ChildDefinitions() if children is None else children
+
+    def prepare(
+        self,
+        asked: RunStep,
+        compiled: CompiledPipeline,
+        run_id: str,
+        task: TaskRecord,
+        outputs: CommittedOutputs,
+        near: dict[int, bytes],
+        host: StepHost,
+    ) -> RunningStep:
+        """An attempt that is about to `run`. `near` = the encoded outputs of its parents, by step."""
+        step, plan = asked.step, compiled.plan
+        context = StepContext(
+            task_copy(task),
+            AncestorOutputs(outputs, step, near),
+            asked.attempt,
+            asked.hint,
+            run_id,
+            plan.name(step),
+            asked.lineage,
+            asked.sample,
+            FREE,
+            asked.keys_of,
+            prices=compiled.prices,
+        )
+        return RunningStep(self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay)
+
+
+# --- the tasks that steps and verdicts run in -------------------------------------------------------------------------------------
+
+
+HELD_S_MAX = 0.05
+"""How long a task may keep the event loop; then results can leave, and others have their turn. A batch of some hundred
+instant steps takes a tenth of that, also on a machine that has too much to do."""
+
+_EMPTY = contextvars.Context()
+
+
+class Job:
+    """Something to do. It is settled once, by the first of its end, its time-out and its cancellation.
+
+    It starts in a copy of `context`, so that no context variable of one job reaches another.
+    """
+
+    __slots__ = ("context", "is_settled", "running", "timer", "worker")
+
+    def __init__(self, context: contextvars.Context = _EMPTY) -> None:
+        self.context = context
+        self.is_settled = False
+        self.worker: _Worker | None = None
+        self.running: Any = None  # the host's data about it while it is in progress
+        self.timer: asyncio.TimerHandle | None = None  # ends when the job is settled
+
+    def settle(self, answer: Any) -> None:
+        """Answer the job; only while it is not settled."""
+        self.is_settled = True
+        self.running = None
+        if self.timer is not None:
+            self.timer.cancel()
+        self.answered(answer)
+
+    def answered(self, answer: Any) -> None:
+        """Where the answer goes."""
+        raise NotImplementedError
+
+
+class JobHost(Protocol):
+    """Defines what a job does."""
+
+    def begin(self, job: Any) -> Awaitable[Any]:
+        """Accept a job; await the result to run it."""
+
+    def waits(self, job: Any) -> None:
+        """A job has started and takes a while: the time to set a timer."""
+
+    def reply(self, job: Any, done: Any) -> Any:
+        """The answer for what awaiting it gave."""
+
+    def failed(self, job: Any, error: BaseException) -> Any:
+        """The answer for what it raised instead. A cancellation that this pool did not ask for comes here too."""
+
+    def name(self, job: Any) -> str:
+        """Its name, for people who look for what blocks their event loop."""
+
+
+class _Worker:
+    __slots__ = ("context", "is_watched", "is_yielding", "job", "since", "task")
+
+    def __init__(self, context: contextvars.Context) -> None:
+        self.context = context
+        self.task: asyncio.Task[None] | None = None
+        self.job: Job | None = None
+        self.is_watched = False  # the event loop reports when the task waits
+        self.is_yielding = False
+        self.since = 0.0  # when it got the event loop
+
+
+class TaskPool:
+    """The jobs of one host and the tasks that do them.
+
+    With `slots`, at most so many at a time; the others wait in order. A job that waits for another run, which has its own limits, takes no
+    slot meanwhile (`leave_slot`, `take_slot`). `on_full` is called when a job has to wait for a slot.
+    """
+
+    def __init__(self, host: JobHost, slots: int | None = None) -> None:
+        self._host = host
+        self._slots = slots
+        self._queue: deque[Any] = deque()
+        self._workers: set[_Worker] = set()
+        self._next: _Worker | None = None  # the one that is about to take from the queue
+        self._elsewhere = 0
+        self._watch = WatchedLoop(lambda: bool(self._workers), self._running)
+        self._is_watching = False
+        self.done = 0
+        self.on_full: Callable[[], None] = lambda: None
+
+    @property
+    def queued(self) -> int:
+        """How many jobs wait for a task."""
+        return len(self._queue)
+
+    @property
+    def busy(self) -> int:
+        """How many tasks there are; all but one of them are in a job."""
+        return len(self._workers)
+
+    def add(self, job: Job) -> None:
+        """Queue a job; `go` must follow."""
+        self._queue.append(job)
+
+    def go(self) -> None:
+        """Make a task take the queued jobs."""
+        if self._queue and self._next is None and (self._slots is None or len(self._workers) - self._elsewhere < self._slots):
+            worker = self._next = _Worker(self._queue[0].context)
+            self._workers.add(worker)
+            loop = asyncio.get_running_loop()
+            worker.is_watched = True
+            loop.create_task(self._work(worker), context=worker.context.copy()).add_done_callback(_retrieved)
+            loop.call_soon(self._waits, worker)
+            if not self._is_watching:
+                self._is_watching = True
+                self._watch.watch()
+        elif self._queue and self._next is None:
+            self.on_full()
+
+    def leave_slot(self) -> None:
+        """A job waits for another run."""
+        self._elsewhere += 1
+        self.go()
+
+    def take_slot(self) -> None:
+        """It continues without waiting for a slot, because it has started."""
+        self._elsewhere -= 1
+
+    def take_back(self) -> list[Any]:
+        """The jobs that have not started; none will now."""
+        queued = [job for job in self._queue if not job.is_settled]
+        self._queue.clear()
+        return queued
+
+    def stop(self, job: Job) -> asyncio.Task[None] | None:
+        """End a job that was settled: what is queued never starts, what runs is cancelled. The task that runs it, if one does."""
+        task = None if job.worker is None else job.worker.task
+        if task is not None:
+            task.cancel()
+        return task
+
+    def _running(self, task: asyncio.Task[object]) -> str:
+        """The job of a task, for readers in another thread."""
+        job = next((worker.job for worker in list(self._workers) if worker.task is task), None)
+        return "" if job is None else self._host.name(job)
+
+    def _waits(self, worker: _Worker) -> None:
+        """Called by the event loop, so the task has yielded: it waits, or has ended."""
+        worker.is_watched = False
+        if worker.job is not None and not worker.job.is_settled:
+            self._host.waits(worker.job)
+        if self._next is worker and not worker.is_yielding:
+            self._next = None
+        self.go()
+
+    async def _work(self, worker: _Worker) -> None:
+        queue, host, context = self._queue, self._host, worker.context
+        task = worker.task = asyncio.current_task()
+        assert task is not None
+        worker.since = time.perf_counter()
+        try:
+            while queue:
+                job = queue[0]
+                if job.context is not context and job.context != context:
+                    return
+                del queue[0]
+                if job.is_settled:
+                    continue
+                if not worker.is_watched:  # it has waited
+                    worker.is_watched = True
+                    worker.since = time.perf_counter()
+                    asyncio.get_running_loop().call_soon(self._waits, worker)
+                job.worker, worker.job = worker, job
+                try:
+                    answer = host.reply(job, await host.begin(job))
+                except GeneratorExit:
+                    raise
+                except BaseException as error:  # noqa: BLE001 - the boundary: nothing that a job does ends its host
+                    answer = None if job.is_settled else host.failed(job, error)
+                job.worker = worker.job = None
+                self.done += 1
+                is_clean = not task.cancelling() and contextvars.copy_context() == context
+                if is_clean and self._next is None:  # what the answer adds to the queue is for this task
+                    self._next = worker
+                if not job.is_settled:
+                    job.settle(answer)
+                if not is_clean:
+                    return  # what it leaves behind must not reach the next one
+                if time.perf_counter() - worker.since > HELD_S_MAX and queue:
+                    worker.is_yielding = True
+                    await asyncio.sleep(0)
+                    worker.is_yielding = False
+                    worker.since = time.perf_counter()
+        except GeneratorExit:  # the event loop has ended: nothing can run the waiting jobs
+            queue.clear()
+            raise
+        finally:
+            self._ended(worker)
+
+    def _ended(self, worker: _Worker) -> None:
+        self._workers.discard(worker)
+        if self._next is worker:
+            self._next = None
+        self.go()
+
+
+def _retrieved(task: asyncio.Task[None]) -> None:
+    if not task.cancelled():
+        task.exception()

@@ -1,0 +1,162 @@
+"""Runs sync steps in threads, up to a limit."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import contextvars
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from agentraft_ray._blocking import user_threads
+from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray.pipeline import StepContext
+
+__all__ = ["StepThreads"]
+
+T = TypeVar("T")
+
+_log = logging.getLogger("agentraft_ray")
+
+
+_HANGING_S = 0.5  # an abandoned step may end by itself just then
+
+
+class _Call:
+    """One call of a step function. Its loop alone touches it."""
+
+    __slots__ = ("done", "is_abandoned", "is_over", "step")
+
+    def __init__(self, step: str, loop: asyncio.AbstractEventLoop) -> None:
+        self.step = step
+        self.done: asyncio.Future[Any] = loop.create_future()
+        self.is_over = False
+        self.is_abandoned = False
+
+    def end(self, output: Any, error: BaseException | None) -> None:
+        self.is_over = True
+        if self.done.done():
+            return
+        if error is None:
+            self.done.set_result(output)
+        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
+            self.done.set_exception(error)
+        else:  # what would end the event loop, were it raised there
+            self.done.set_exception(RuntimeError(f"the step raised {described(error)}"))
+
+
+class StepThreads:
+    """The thread slots of one pipeline on one event loop: at most `max_threads` of its sync steps run at a time.
+
+    A thread cannot be stopped, so a step that is abandoned at its timeout keeps its slot until its function returns.
+    """
+
+    def __init__(self, max_threads: int) -> None:
+        self._max_threads = max_threads
+        self._room = asyncio.Semaphore(max_threads)
+        self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
+        self._is_notified = False  # the event loop will process what has ended
+        self._active = 0
+        self._abandoned: set[_Call] = set()
+        self._queueing = ThrottledWarning()
+        self._reclaiming: set[asyncio.Task[bool]] = set()
+
+    @property
+    def overdue(self) -> int:
+        """How many threads hang in abandoned steps."""
+        return len(self._abandoned)
+
+    @property
+    def active(self) -> int:
+        """The number of threads whose steps are still awaited."""
+        return self._active
+
+    async def take_room(self) -> None:
+        """Wait for room for one more call. `call` must follow at once; the room is free again when the function has returned."""
+        if self._room.locked():
+            self._queueing.log(
+                "Sync steps are waiting for a thread: this process runs at most %d at a time for each pipeline. "
+                "Raise Limits(max_step_threads=), or use `async def` steps.",
+                self._max_threads,
+            )
+        await self._room.acquire()
+
+    def lend_room(self) -> None:
+        """A function only waits for now: another one may start."""
+        self._room.release()
+
+    def take_room_back(self) -> None:
+        """It continues at once; the next free slot is not given away."""
+        task = asyncio.get_running_loop().create_task(self._room.acquire())
+        self._reclaiming.add(task)
+        task.add_done_callback(self._reclaiming.discard)
+
+    async def call(self, fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
+        """`fn(ctx)` in a thread, in a copy of the caller's context. Cancelling it abandons the function, which runs to its end."""
+        loop = asyncio.get_running_loop()
+        call = _Call(ctx.step_name, loop)
+        try:
+            user_threads.start(partial(contextvars.copy_context().run, _run_named, fn, ctx), partial(self._on_done, call, loop))
+        except RuntimeError:  # the system has no thread to give
+            self._room.release()
+            raise
+        self._active += 1
+        try:
+            return await call.done
+        finally:
+            self._active -= 1
+            if not call.is_over:
+                self._abandon(call, loop)
+
+    def beside(self, fn: Callable[[], T]) -> concurrent.futures.Future[T]:
+        """`fn()` in a thread beside that of a step, which only waits for it and has the room for both."""
+        return user_threads.submit(contextvars.copy_context().run, fn)
+
+    def _on_done(self, call: _Call, loop: asyncio.AbstractEventLoop, output: Any, error: BaseException | None) -> None:
+        """Report the end of a call from its thread. Calls that end together wake the event loop once."""
+        self._ended.append((call, output, error))
+        if not self._is_notified:
+            self._is_notified = True
+            with contextlib.suppress(RuntimeError):  # the loop has closed: no one awaits an abandoned step
+                loop.call_soon_threadsafe(self._settle)
+
+    def _settle(self) -> None:
+        self._is_notified = False  # before the check: whatever ends from here on reports again
+        while self._ended:
+            call, output, error = self._ended.popleft()
+            self._room.release()
+            call.end(output, error)
+            if call.is_abandoned:
+                self._abandoned.remove(call)
+
+    def _abandon(self, call: _Call, loop: asyncio.AbstractEventLoop) -> None:
+        call.is_abandoned = True
+        self._abandoned.add(call)
+        if len(self._abandoned) == self._max_threads:
+            loop.call_later(_HANGING_S, self._warn, tuple(self._abandoned))
+
+    def _warn(self, suspects: tuple[_Call, ...]) -> None:
+        if any(call.is_over for call in suspects):
+            return
+        _log.warning(
+            "all %d threads for sync steps hang in abandoned steps (%s); no sync step starts before one returns. "
+            "Give what they wait for a time-out, or raise Limits(max_step_threads=)",
+            self._max_threads,
+            ", ".join(sorted({call.step for call in suspects})),
+        )
+
+
+def _run_named(fn: Callable[[StepContext], Any], ctx: StepContext) -> Any:
+    """Call a step function, with the step's name as the thread's name for stack dumps."""
+    thread = threading.current_thread()
+    name, thread.name = thread.name, f"agentraft-step {ctx.step_name}"
+    try:
+        return fn(ctx)
+    finally:
+        thread.name = name

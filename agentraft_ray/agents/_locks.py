@@ -1,0 +1,50 @@
+"""Locks that keep the tools of agents from changing a tracked state at the same time."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import threading
+from collections.abc import AsyncIterator
+from weakref import WeakValueDictionary
+
+from agentraft_ray._runtime.journal.scopes import Scope
+
+__all__ = ["SubAgentLocks", "ToolLock"]
+
+
+class ToolLock:
+    """A first-in, first-out lock for tasks on any event loop. Sync tools run their sub-agents on loops of their own."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._last: concurrent.futures.Future[None] = concurrent.futures.Future()  # done when the latest holder has left
+        self._last.set_result(None)
+
+    @contextlib.asynccontextmanager
+    async def held(self) -> AsyncIterator[None]:
+        """Hold the lock inside the block."""
+        released: concurrent.futures.Future[None] = concurrent.futures.Future()
+        released.set_running_or_notify_cancel()  # a waiter that is cancelled must not cancel it
+        with self._guard:
+            previous, self._last = self._last, released
+        try:
+            if not previous.done():
+                await asyncio.wrap_future(previous)
+            yield
+        finally:
+            previous.add_done_callback(lambda _: released.set_result(None))
+
+
+class SubAgentLocks:
+    """One lock for all sub-agents that a call starts. The snapshot of one tool must not contain the unfinished changes of another."""
+
+    def __init__(self) -> None:
+        self._guard = threading.Lock()
+        self._locks: WeakValueDictionary[bytes, ToolLock] = WeakValueDictionary()
+
+    def of(self, call: Scope) -> ToolLock:
+        """Return the lock for a sub-agent that `call` starts."""
+        with self._guard:
+            return self._locks.setdefault(call.path, ToolLock())

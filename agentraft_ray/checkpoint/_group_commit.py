@@ -1,0 +1,360 @@
+"""Group commit: everything that is ready goes to the server in one script execution, hence one fsync.
+
+A lone write goes at once; batches form only while the previous one is in flight. A batch of unknown outcome is sent again byte for byte
+until the outcome is known or the retries end. No caller's cancellation touches the batch that carries its write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable, Sequence
+from copy import copy
+from dataclasses import dataclass
+from itertools import accumulate, chain
+from typing import NamedTuple
+
+from redis.exceptions import RedisError
+
+from agentraft_ray.checkpoint._connections import Repair, Reply, ServerConnections, StoreRetries, pack, repair_for, store_error
+from agentraft_ray.checkpoint._scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
+from agentraft_ray.checkpoint.base import MAX_INBOX
+from agentraft_ray.errors import AgentRaftError, StoreUnavailable
+from agentraft_ray.limits import Limits
+
+__all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
+
+_MAX_BATCH_RUNS = 256  # in one group commit
+_MAX_BATCH_BYTES = 4 * 1024 * 1024
+_MAX_QUEUED_APPENDS = 10_000  # further appends wait for capacity
+
+INDEX_GRACE_S = 120  # an open-run entry without a run is kept for so long: its admission may be in flight
+_MOVES_MAX = 256  # finished runs that wait for their move in the index
+
+
+@dataclass(slots=True)
+class CommitTally:
+    """What the writers of one store have sent so far. `round_trips` counts scripts that were sent to the server, repeated ones too;
+    `server_s` is the time from sending one to its answer, including the wait for the promised durability."""
+
+    batches: int = 0
+    items: int = 0
+    round_trips: int = 0
+    sent_bytes: int = 0
+    server_s: float = 0.0
+
+    def figures(self) -> dict[str, float | int | str]:
+        """The same as the figures of an actor."""
+        return {
+            "batches": self.batches,
+            "items": self.items,
+            "round_trips": self.round_trips,
+            "sent_bytes": self.sent_bytes,
+            "server_s": self.server_s,
+        }
+
+
+class Write:
+    """Items of one kind that one caller waits for together: what the script gets, their keys, and the script's answer to each.
+
+    They may go out in several batches; each answer has its place, and the caller wakes once, when all are there.
+    """
+
+    __slots__ = ("_missing", "_replies", "future", "items", "keys", "op", "queued_at", "run_ids", "sent")
+
+    def __init__(self, op: bytes, run_ids: Sequence[str], items: Sequence[bytes], keys: Sequence[tuple[str, ...]]) -> None:
+        self.op = op
+        self.run_ids = run_ids
+        self.items = items
+        self.keys = keys
+        self.sent = 0
+        self.queued_at = time.monotonic()
+        self.future: asyncio.Future[list[Reply]] = asyncio.get_running_loop().create_future()
+        self._missing = len(items)
+        self._replies: list[Reply] = [None] * len(items)
+
+    def take(self, room_runs: int, room_bytes: int, *, at_least_one: bool) -> tuple[range, int]:
+        """The next items that a batch has room for, and their bytes; they count as sent from now on."""
+        first = self.sent
+        sizes = [0, *accumulate(map(len, self.items[first : first + room_runs]))]
+        count = max(bisect_right(sizes, room_bytes) - 1, int(at_least_one))
+        self.sent = first + count
+        return range(first, self.sent), sizes[count]
+
+    def settle(self, positions: Sequence[int], replies: Sequence[Reply]) -> None:
+        """Store the answers to the items at `positions`; wakes the caller when none is missing, unless it has gone."""
+        if len(positions) == len(self._replies):  # most writes fit one batch
+            self._replies = list(replies)
+        else:
+            for position, reply in zip(positions, replies, strict=True):
+                self._replies[position] = reply
+        self._missing -= len(positions)
+        if not self._missing and not self.future.done():
+            self.future.set_result(self._replies)
+
+    def fail(self, error: AgentRaftError) -> None:
+        """Answer every item without an answer with a separate error, because raising one changes it."""
+        if not self.future.done():
+            self.future.set_result([copy(error) if reply is None else reply for reply in self._replies])
+
+
+def one_write(op: bytes, run_id: str, fields: Iterable[bytes], keys: tuple[str, ...]) -> Write:
+    """A write of one item."""
+    return Write(op, (run_id,), (op + frame(fields),), (keys,))
+
+
+class BatchPart(NamedTuple):
+    """What a batch carries of one write."""
+
+    write: Write
+    positions: Sequence[int]
+
+
+class SlotBatch:
+    """The shares of one batch that go to one slot, as the command that carries them; made once, so that a retry repeats it."""
+
+    __slots__ = ("anchor", "answered", "command", "mark", "parts", "size")
+
+    def __init__(self, parts: Sequence[BatchPart], settings: tuple[int, ...], names: Keys, *, has_index: bool = False) -> None:
+        keys: list[str] = []
+        items: list[bytes] = []
+        for write, positions in parts:
+            keys += chain.from_iterable(map(write.keys.__getitem__, positions))
+            items += map(write.items.__getitem__, positions)
+        if has_index:
+            keys += (names.open, names.finished)
+        self.anchor = keys[0]
+        self.mark = names.barrier(parts[0].write.run_ids[parts[0].positions[0]])
+        self.parts = parts
+        self.size = len(items)
+        self.answered = False
+        self.command = pack("EVALSHA", sha1(TRANSITION), len(keys), *keys, *settings, len(items), b"".join(items), int(has_index))
+
+    def is_over(self) -> bool:
+        """No caller waits for it any more: it was answered, or all its callers have gone."""
+        return self.answered or all(part.write.future.done() for part in self.parts)
+
+    def settle(self, answers: Sequence[Reply]) -> None:
+        """Return the answers of the script, one for each item."""
+        at = 0
+        for write, positions in self.parts:
+            write.settle(positions, answers[at : at + len(positions)])
+            at += len(positions)
+
+    def fail(self, error: AgentRaftError) -> None:
+        """Answer every item with a separate error, because raising one changes it."""
+        for write, positions in self.parts:
+            write.settle(positions, [copy(error) for _ in positions])
+
+
+class GroupCommit:
+    """The one writer of a store on one event loop."""
+
+    def __init__(
+        self, connections: ServerConnections, keys: Keys, limits: Limits, url: str, tally: CommitTally, wait_ms: int = 2_000
+    ) -> None:
+        self._connections = connections
+        self._keys = keys
+        self._limits = limits
+        self._url = url
+        self._wait_ms = wait_ms
+        self._queue: deque[Write] = deque()
+        self._moves: list[str] = []
+        self._moving = asyncio.Lock()
+        self._tally = tally
+        self._held = 0
+        self._turn = asyncio.Lock()
+        self._freed = asyncio.Event()
+        self._flusher: asyncio.Task[None] | None = None
+        retention_ms = int(limits.retention_s * 1000)
+        self._settings = (retention_ms, max(retention_ms, int(limits.idempotency_ttl_s * 1000), 1), MAX_INBOX)
+
+    async def submit(self, write: Write) -> Reply:
+        """Send a write of one item with the next batch; the script's answer to it.
+
+        Raises StoreUnavailable, StoreFull or StoreError; after the first two the outcome is unknown.
+        """
+        [reply] = await self.submit_all(write)
+        if isinstance(reply, Exception):
+            raise reply
+        return reply
+
+    async def submit_all(self, write: Write) -> list[Reply]:
+        """Send all items of a write with the next batches; the script's answer to each, or the error that it ended with.
+
+        Waits for room first, which is the back-pressure; a write that is larger than all the room goes when it is alone.
+        """
+        count = len(write.items)
+        if self._turn.locked() or self._is_full(count):
+            async with self._turn:  # first come, first served, so that small writes do not delay a large one forever
+                while self._is_full(count):
+                    self._freed.clear()
+                    await self._freed.wait()
+        self._held += count
+        try:
+            write.queued_at = time.monotonic()
+            self._queue.append(write)
+            self._wake()
+            return await write.future
+        finally:
+            self._held -= count
+            self._freed.set()
+
+    def _is_full(self, more: int) -> bool:
+        return self._held > 0 and self._held + more > _MAX_QUEUED_APPENDS
+
+    def note(self, move: str, run_id: str) -> None:
+        """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
+        self._moves += (move, run_id)
+        self._wake()
+
+    async def indexed(self) -> None:
+        """Wait until all entries so far are in the index. Waits for what is on its way to the server, and for no write after that."""
+        await asyncio.shield(self._send_moves())
+
+    async def settled(self) -> None:
+        """Wait until nothing is queued or in flight."""
+        while self._flusher is not None and not self._flusher.done():  # one that was cancelled before its start has not reported it
+            await asyncio.wait([self._flusher])
+
+    def _wake(self) -> None:
+        if self._flusher is None:
+            self._flusher = asyncio.get_running_loop().create_task(self._flush(), name="agentraft group commit")
+
+    async def _flush(self) -> None:
+        batch: list[BatchPart] = []
+        try:
+            while self._queue or self._moves:
+                batch = self._take()
+                if batch:
+                    await self._commit(batch)
+                    batch = []
+                if self._moves and (not self._queue or len(self._moves) >= 2 * _MOVES_MAX):
+                    await self._send_moves()
+        except Exception as error:  # a mistake here or in the client: without an answer its callers would wait forever
+            about = f"a write to the store at {self._url} failed by {type(error).__name__}: {error}; the log shows whether it was written"
+            failure = StoreUnavailable(about, url=self._url, waited_s=0.0)
+            for write in (*(part.write for part in batch), *self._queue):
+                write.fail(failure)
+            raise
+        finally:
+            self._flusher = None
+            for write in (*(part.write for part in batch), *self._queue):
+                write.future.cancel()
+            self._queue.clear()
+
+    def _take(self) -> list[BatchPart]:
+        batch: list[BatchPart] = []
+        room_runs, room_bytes = _MAX_BATCH_RUNS, _MAX_BATCH_BYTES
+        while self._queue and room_runs:
+            write = self._queue[0]
+            positions, size = write.take(room_runs, room_bytes, at_least_one=not batch)
+            if not positions:
+                break
+            batch.append(BatchPart(write, positions))
+            room_runs -= len(positions)
+            room_bytes -= size
+            if write.sent == len(write.items):
+                self._queue.popleft()
+        return batch
+
+    async def _commit(self, batch: list[BatchPart]) -> None:
+        retries = StoreRetries(self._url, self._limits.store_wait_s, batch[0].write.queued_at)
+        slot_batches = self._slot_batches(batch)
+        self._tally.batches += 1
+        opens = [
+            part
+            for write, positions in batch
+            if write.op == Op.ADMIT and self._connections.is_cluster  # on one server the script lists them itself
+            for position in positions
+            for part in ("open", write.run_ids[position])
+        ]
+        again = False
+        while slot_batches:
+            try:
+                if opens:
+                    await self._index(opens, self._wait_ms)
+                    opens = []
+                await self._attempt(slot_batches, again)
+            except (RedisError, OSError, AgentRaftError) as error:
+                try:
+                    await self._wait_out(retries, error)
+                except AgentRaftError as final:
+                    for slot_batch in slot_batches:
+                        if not slot_batch.answered:
+                            slot_batch.fail(final)
+                    return
+            again = True
+            slot_batches = [slot_batch for slot_batch in slot_batches if not slot_batch.is_over()]
+
+    async def _wait_out(self, retries: StoreRetries, error: Exception) -> None:
+        repair = await retries.wait_out(error)
+        await self._connections.repair(repair, (TRANSITION, INDEX))
+
+    def _slot_batches(self, batch: list[BatchPart]) -> list[SlotBatch]:
+        if not self._connections.is_cluster:
+            return [SlotBatch(batch, self._settings, self._keys, has_index=True)]
+        by_slot: dict[int, dict[Write, list[int]]] = {}
+        for write, positions in batch:
+            for position in positions:
+                by_slot.setdefault(self._connections.slot(write.keys[position][0]), {}).setdefault(write, []).append(position)
+        return [SlotBatch([BatchPart(*item) for item in parts.items()], self._settings, self._keys) for parts in by_slot.values()]
+
+    async def _attempt(self, slot_batches: Sequence[SlotBatch], again: bool) -> None:
+        """Send every batch once, but no more to a server that did not answer; raises a temporary error after the others were answered: a
+        refusal first, because it can be repaired at once."""
+        lost: dict[str, Exception] = {}
+        passing: Exception | None = None
+        for slot_batch in slot_batches:
+            server = self._connections.server(slot_batch.anchor)
+            if server in lost:
+                continue
+            try:
+                reply = await self._exchange(slot_batch, again)
+            except (RedisError, OSError, AgentRaftError) as error:
+                lost[server] = error
+                continue
+            slot_batch.answered = not isinstance(reply, Exception) or repair_for(reply) is Repair.NONE
+            if not isinstance(reply, Exception):
+                slot_batch.settle(reply)
+            elif slot_batch.answered:
+                slot_batch.fail(store_error(reply, self._url, 0.0))
+            else:
+                passing = reply
+        if passing is not None or lost:
+            raise passing or next(iter(lost.values()))
+
+    async def _exchange(self, slot_batch: SlotBatch, again: bool) -> Reply:
+        sent_at, tally = time.monotonic(), self._tally
+        try:
+            return await self._connections.exchange(slot_batch.anchor, slot_batch.command, self._wait_ms, slot_batch.mark if again else "")
+        finally:
+            tally.round_trips += 1
+            tally.items += 0 if again else slot_batch.size
+            tally.sent_bytes += len(slot_batch.command)
+            tally.server_s += time.monotonic() - sent_at
+
+    async def _send_moves(self) -> None:
+        async with self._moving:
+            moves, self._moves = self._moves, []
+            if moves and await self._move(moves) is Repair.LOAD_SCRIPTS:  # a server that was started again knows none
+                await self._move(moves)
+
+    async def _move(self, moves: Sequence[str]) -> Repair:
+        """Repair the index; what was done about an error. It is only a list of hints that the sweep of `open_runs` puts right."""
+        try:
+            await self._index(moves)
+        except (RedisError, OSError, AgentRaftError) as error:
+            repair = repair_for(error)
+            await self._connections.repair(repair, (TRANSITION, INDEX))
+            return repair
+        return Repair.NONE
+
+    async def _index(self, moves: Sequence[str], wait_ms: int = 0) -> None:
+        grace = INDEX_GRACE_S * 1_000_000
+        command = pack("EVALSHA", sha1(INDEX), 2, self._keys.open, self._keys.finished, grace, *moves)
+        reply = await self._connections.exchange(self._keys.open, command, wait_ms, self._keys.barrier("runs"))
+        if isinstance(reply, Exception):
+            raise reply

@@ -1,0 +1,620 @@
+"""The Lua scripts that fence appends on a Redis server, their arguments and replies, and the registry of all keys. No I/O here."""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterable, Sequence
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
+
+from agentraft_ray._identity import GENESIS, NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint.base import (
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+)
+from agentraft_ray.errors import ForeignKey, StoreError
+
+__all__ = [
+    "DENIED",
+    "DOCUMENTS",
+    "INDEX",
+    "KEEP_SAVED",
+    "NOTIFY",
+    "RELEASE",
+    "RENEW",
+    "REVOKED",
+    "SAVE",
+    "TRANSITION",
+    "Keys",
+    "Op",
+    "admission_of",
+    "admit_item",
+    "answer_of",
+    "append_item",
+    "as_store_error",
+    "frame",
+    "frame_list",
+    "meta_of",
+    "refused",
+    "sha1",
+]
+
+
+_length = struct.Struct(">I").pack
+_one_record = struct.Struct(">II32sI32sI32sII").pack
+
+
+@cache
+def sha1(script: str) -> str:
+    """The name under which a server caches `script`."""
+    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
+
+
+class Op:
+    """What one item of a `TRANSITION` batch asks for: its first byte."""
+
+    APPEND = b"\x01"
+    ADMIT = b"\x02"
+    PUSH = b"\x03"
+    DELETE = b"\x04"
+    META = b"\x05"
+    PUT = b"\x06"
+
+
+def frame(fields: Iterable[bytes]) -> bytes:
+    """Fields one after another, each behind its length in four bytes."""
+    return b"".join([_length(len(field)) + field for field in fields])
+
+
+def frame_list(elements: Sequence[bytes]) -> list[bytes]:
+    """The fields of a list."""
+    return [b"%d" % len(elements), *elements]
+
+
+# The keys of the index of runs are the last two of a script. Scores are the server's time in microseconds.
+_INDEX_KEYS = """
+local OPEN, FINISHED, now = KEYS[#KEYS - 1], KEYS[#KEYS]
+
+local function next_score()
+  if not now then
+    local time = redis.call('TIME')
+    now = time[1] * 1000000 + time[2] - 1
+  end
+  now = now + 1
+  return string.format('%d', now)
+end
+"""
+
+# KEYS: open, finished. ARGV: grace in microseconds, then pairs of (move, run id).
+# An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
+# renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
+# earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
+# is tried again after its end.
+INDEX = f"""{_INDEX_KEYS}
+local GRACE = tonumber(ARGV[1])
+for i = 2, #ARGV, 2 do
+  local how, run = ARGV[i], ARGV[i + 1]
+  local score, since = next_score(), redis.call('ZSCORE', OPEN, run)
+  if how == 'open' then
+    if not since or now - since > GRACE then redis.call('ZADD', OPEN, score, run) end
+  elseif how == 'finish' or how == 'keep' then
+    local ended = redis.call('ZSCORE', FINISHED, run)
+    local is_earlier = how == 'finish' and since and ended and tonumber(ended) < tonumber(since)
+    if not ended or is_earlier then redis.call('ZADD', FINISHED, score, run) end
+    redis.call('ZREM', OPEN, run)
+  elseif how == 'sweep' then
+    if since and now - since > GRACE then redis.call('ZREM', OPEN, run) end
+  elseif how == 'drop' then
+    redis.call('ZREM', FINISHED, run)
+  elseif how == 'reopen' then
+    redis.call('ZADD', OPEN, score, run)
+    redis.call('ZREM', FINISHED, run)
+  end
+end
+return 1
+"""
+
+# Every write of a run; `append` in it is the fence.
+# ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (as arguments of their own they cost Valkey
+# more than all the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in another slot.
+# An item = its `Op` in one byte, then its fields (see `frame`). A list = its length, then its elements; blobs = a list of name, data ...
+#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token, expected token, index (four bytes),
+#          append id, head, new head, number of records (four bytes), records; if wide: outcome, blobs, needed blobs, taken commands
+#   ADMIT  admission, records, head, nonce, owner token, append id, blobs
+#   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
+#   DELETE, META  nothing
+#   PUT    name, data
+# KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
+# or that of the documents for PUT. Then those of the index.
+# Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
+# ADMIT for a run that exists, answer {created, token, index, head, status, admission, outcome, expired, size}.
+_TRANSITION = """
+local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
+local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
+local NO_OWNER, NOTHING = '0:', {}
+local items, cursor = ARGV[5], 1
+local unpack_fields, byte, format, call, try = struct.unpack, string.byte, string.format, redis.call, redis.pcall
+
+local function take()
+  local field
+  field, cursor = unpack_fields('>I4c0', items, cursor)
+  return field
+end
+
+local function take_many(count)
+  local list = {}
+  for i = 1, count do list[i] = take() end
+  return list
+end
+
+local function take_list()
+  local count = take()
+  return count == '0' and NOTHING or take_many(tonumber(count))
+end
+
+local function failed(problem, key)
+  if string.find(problem, 'WRONGTYPE', 1, true) then return {'foreign', key} end
+  return {'error', problem}
+end
+
+local function foreign(key, kind)
+  local found = redis.pcall('TYPE', key)
+  if found.err then return {'error', found.err} end
+  if found.ok ~= 'none' and found.ok ~= kind then return {'foreign', key} end
+end
+
+local function has_side_keys(at)
+  return try('EXISTS', KEYS[at + 2], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5]) ~= 0
+end
+
+local function foreign_among(at)
+  return foreign(KEYS[at + 2], 'string') or foreign(KEYS[at + 3], 'hash') or foreign(KEYS[at + 4], 'hash')
+    or foreign(KEYS[at + 5], 'hash')
+end
+
+local function length(key)
+  local found = try('LLEN', key)
+  if type(found) == 'table' then return 0, failed(found.err, key) end
+  return found
+end
+
+local function read_tombstone(at)
+  local packed = redis.pcall('GET', KEYS[at + 2])
+  if not packed then
+    if redis.call('EXISTS', KEYS[at]) == 1 then return nil, {'foreign', KEYS[at]} end
+    return nil
+  end
+  if type(packed) == 'table' then return nil, failed(packed.err, KEYS[at + 2]) end
+  local ok, stone = pcall(cmsgpack.unpack, packed)
+  if not ok or type(stone) ~= 'table' or #stone ~= 5 then return nil, {'foreign', KEYS[at + 2]} end
+  return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4], last = stone[5]}
+end
+
+local function describe(at, created)
+  local m = redis.pcall('HMGET', KEYS[at], 'token', 'head', 'status', 'admission', 'outcome', 'size')
+  if m.err then return failed(m.err, KEYS[at]) end
+  if m[1] then
+    local index, problem = length(KEYS[at + 1])
+    return problem or {created, m[1], index, m[2], m[3], m[4], m[5] or '', 0, tonumber(m[6])}
+  end
+  local stone, problem = read_tombstone(at)
+  if stone then return {0, stone.token, 0, stone.head, 'finished', stone.admission, stone.outcome, 1, 0} end
+  return problem or {'missing'}
+end
+
+local function push_all(log, records)
+  if #records == 1 then
+    call('RPUSH', log, records[1])
+    return #records[1]
+  end
+  local size = 0
+  for from = 1, #records, 200 do
+    call('RPUSH', log, unpack(records, from, math.min(from + 199, #records)))
+  end
+  for i = 1, #records do size = size + #records[i] end
+  return size
+end
+
+local function put_blobs(key, blobs)
+  local size = 0
+  for i = 1, #blobs, 2 do
+    if redis.call('HSETNX', key, blobs[i], blobs[i + 1]) == 1 then size = size + #blobs[i + 1] end
+  end
+  return size
+end
+
+local function run_id(at) return string.match(KEYS[at], '{([^}]*)') end
+
+-- The index is a list of hints that readers correct: no append fails because of it. Runs that end are moved together.
+local ended, ended_at = {}, {}
+
+local function list_ended()
+  if #ended > 0 and type(try('ZADD', FINISHED, unpack(ended_at))) == 'number' then try('ZREM', OPEN, unpack(ended)) end
+  ended, ended_at = {}, {}
+end
+
+local function finish(at, outcome, head, token, append_id, has_more)
+  local stone = cmsgpack.pack({call('HGET', KEYS[at], 'admission'), outcome, head, token, append_id})
+  call('SET', KEYS[at + 2], stone, 'PX', TOMBSTONE_MS)
+  for k = 0, has_more and 5 or 1 do
+    if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
+  end
+  if HAS_INDEX then
+    local run = run_id(at)
+    ended[#ended + 1], ended_at[#ended_at + 1], ended_at[#ended_at + 2] = run, next_score(), run
+    if #ended == 200 then list_ended() end
+  end
+end
+
+local function reopen(at)
+  if HAS_INDEX then
+    list_ended()
+    if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then try('ZREM', FINISHED, run_id(at)) end
+  end
+  redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
+  for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
+end
+
+local function blob_missing(key, needed, brought)
+  local here = {}
+  for i = 1, #brought, 2 do here[brought[i]] = true end
+  for _, name in ipairs(needed) do
+    if not here[name] and redis.call('HEXISTS', key, name) == 0 then return true end
+  end
+end
+
+local function append_without_log(at, token, expected, append_id)
+  local stone, problem = read_tombstone(at)
+  if problem then return problem end
+  if not stone then return {'missing', NO_OWNER, 0, ''} end
+  if stone.token == token and stone.last == append_id then return 1 end
+  return {stone.token == expected and 'finished' or 'fenced', stone.token, 0, stone.head}
+end
+
+-- Each operation takes all its fields and keys first, whatever it answers.
+local next_key = 1
+
+local function take_keys(count)
+  next_key = next_key + count
+  return next_key - count
+end
+
+-- The answer to an append that does not simply continue an open log; nil if it may be written all the same.
+local function refusal(at, m, wide, leased, token, expected, position, append_id, head)
+  if m.err then return failed(m.err, KEYS[at]) end
+  local owner = m[1]
+  if not owner then return append_without_log(at, token, expected, append_id) end
+  if owner == token and call('HGET', KEYS[at], 'last') == append_id then return 1 end
+  local index, problem = length(KEYS[at + 1])
+  if owner ~= expected then return {'fenced', owner, index, m[3]} end
+  if m[2] == 'finished' and wide ~= 2 then return {'finished', owner, index, m[3]} end
+  if leased == 1 and m[2] == 'open' then return {'leased', owner, index, m[3]} end
+  if problem then return problem end
+  if index ~= position or m[3] ~= head then return {'moved', owner, index, m[3]} end
+end
+
+local function append()
+  local wide, status, leased, token, expected, position, append_id, head, new_head, count, outcome, blobs, needs, taken
+  wide, status, leased, token, expected, position, append_id, head, new_head, count, cursor =
+    unpack_fields('>BBBI4c0I4c0I4I4c0I4c0I4c0I4', items, cursor)
+  local at, records = take_keys(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
+  if wide > 0 then outcome, blobs, needs, taken = take(), take_list(), take_list(), take_list() end
+  local meta, log = KEYS[at], KEYS[at + 1]
+  status = STATUS[status]
+
+  local m = try('HMGET', meta, 'token', 'status', 'head', 'size')
+  if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or count == 0 or try('LLEN', log) ~= position then
+    local answer = refusal(at, m, wide, leased, token, expected, position, append_id, head)
+    if answer then return answer end
+  end
+  local size, has_more = m[4], false
+  if wide > 0 then
+    has_more = #blobs > 0 or has_side_keys(at)
+    local problem = has_more and foreign_among(at)
+    if problem then return problem end
+    if #needs > 0 and blob_missing(KEYS[at + 3], needs, blobs) then return {'no_blob', expected, position, head} end
+    size = size + put_blobs(KEYS[at + 3], blobs)
+    if m[2] == 'finished' then reopen(at) end
+    for i = 1, #taken do call('HDEL', KEYS[at + 4], taken[i]) end
+  end
+  size = format('%d', size + push_all(log, records))
+  if expected == token and m[2] == status and wide == 0 then
+    call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size)
+    return 1
+  end
+  if status ~= 'finished' then outcome = '' end
+  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
+  if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
+  return 1
+end
+
+local function admit()
+  local at = take_keys(6)
+  local admission, records, head, nonce, token, append_id, blobs = take(), take_list(), take(), take(), take(), take(), take_list()
+  if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
+    local present = describe(at, 0)
+    if present[1] ~= 'missing' then
+      if present[1] == 0 and call('HGET', KEYS[at], 'nonce') == nonce then present[1] = 1 end
+      return present
+    end
+    local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
+    if problem then return problem end
+  end
+  if HAS_INDEX then
+    local problem = foreign(OPEN, 'zset')
+    if problem then return problem end
+    call('ZADD', OPEN, next_score(), run_id(at))
+  end
+  local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
+  call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,
+    'admission', admission, 'nonce', nonce)
+  return 1
+end
+
+local function push()
+  local at, e = take_keys(6), {id = take(), body = take(), nonce = take()}
+  local status = redis.pcall('HGET', KEYS[at], 'status')
+  if type(status) == 'table' then return failed(status.err, KEYS[at]) end
+  if not status then return 0 end
+  local problem = foreign_among(at)
+  if problem then return problem end
+  local nonce = redis.call('HGET', KEYS[at + 5], e.id)
+  if nonce then return nonce == e.nonce and 1 or 0 end
+  if status == 'finished' then return 0 end
+  if redis.call('HLEN', KEYS[at + 4]) >= INBOX_MAX then return {'full'} end
+  local position = string.format('%012d', redis.call('HLEN', KEYS[at + 5]))
+  redis.call('HSET', KEYS[at + 5], e.id, e.nonce)
+  redis.call('HSET', KEYS[at + 4], e.id, position .. e.body)
+  return 1
+end
+
+local function delete()
+  local at = take_keys(6)
+  local m = redis.pcall('HMGET', KEYS[at], 'status', 'size')
+  if m.err then return failed(m.err, KEYS[at]) end
+  if not m[1] then return 0 end
+  if m[1] ~= 'finished' then return {'unfinished', m[1]} end
+  local problem = foreign(KEYS[at + 1], 'list') or foreign_among(at)
+  if problem then return problem end
+  redis.call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
+  return tonumber(m[2])
+end
+
+local function meta() return describe(take_keys(3), 0) end
+
+local function put()
+  local at, name, data = take_keys(1), take(), take()
+  local problem = foreign(KEYS[at], 'hash')
+  if problem then return problem end
+  redis.call('HSET', KEYS[at], name, data)
+  return 1
+end
+
+local ops, answers = {append, admit, push, delete, meta, put}, {}
+for i = 1, tonumber(ARGV[4]) do
+  cursor = cursor + 1
+  answers[i] = ops[byte(items, cursor - 1)]()
+end
+list_ended()
+return answers
+"""
+TRANSITION = _INDEX_KEYS + _TRANSITION
+
+REVOKED = b"revoked"
+"""The value of a lease that was revoked; "1" for others."""
+
+# KEYS: lease. ARGV: milliseconds. 0: it was revoked.
+RENEW = """
+if redis.call('GET', KEYS[1]) == 'revoked' then return 0 end
+redis.call('SET', KEYS[1], '1', 'PX', ARGV[1])
+return 1
+"""
+
+# KEYS: lease, queue. ARGV: run id, maximum length, milliseconds until an unused queue expires.
+NOTIFY = """
+if redis.call('GET', KEYS[1]) ~= '1' then return 0 end
+redis.call('XADD', KEYS[2], 'MAXLEN', '~', ARGV[2], '*', 'run', ARGV[1])
+redis.call('PEXPIRE', KEYS[2], ARGV[3])
+return 1
+"""
+
+# KEYS: lease. One that was revoked stays so: its owner must not take it again.
+RELEASE = """
+if redis.call('GET', KEYS[1]) ~= 'revoked' then redis.call('DEL', KEYS[1]) end
+return 1
+"""
+
+# KEYS: any key of ours. The names of the commands that this user may not use on it: found at open, because a script that is
+# refused a command halfway has written the first half. Servers before 7.0 cannot be asked.
+DENIED = """
+local key, denied = KEYS[1], {}
+if not redis.acl_check_cmd then return denied end
+for _, words in ipairs({
+  {'TYPE', key}, {'EXISTS', key}, {'GET', key}, {'SET', key, '1', 'PX', '1'}, {'PEXPIRE', key, '1'}, {'PERSIST', key},
+  {'UNLINK', key}, {'DEL', key},
+  {'HMGET', key, '1'}, {'HGET', key, '1'}, {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
+  {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'}, {'LINDEX', key, '0'}, {'RPUSH', key, '1'},
+  {'LPOS', key, '1'}, {'ZADD', key, '1', '1'}, {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
+  {'ZRANGEBYSCORE', key, '0', '1'}, {'XADD', key, '*', '1', '1'}, {'XREAD', 'STREAMS', key, '0'}, {'TIME'}
+}) do
+  if not redis.acl_check_cmd(unpack(words)) then denied[#denied + 1] = words[1] end
+end
+return denied
+"""
+
+# KEYS: saved. ARGV: the entry, "<step index>:<nonce>:<json>"; the nonce keeps our own retry from saving twice.
+SAVE = """
+if not redis.call('LPOS', KEYS[1], ARGV[1]) then redis.call('RPUSH', KEYS[1], ARGV[1]) end
+return 1
+"""
+
+# KEYS: saved. ARGV: the last step index to keep, or ''.
+KEEP_SAVED = """
+local kept = {}
+if ARGV[1] ~= '' then
+  for _, entry in ipairs(redis.call('LRANGE', KEYS[1], 0, -1)) do
+    if tonumber(string.match(entry, '^(-?%d+):')) <= tonumber(ARGV[1]) then kept[#kept + 1] = entry end
+  end
+end
+redis.call('DEL', KEYS[1])
+for _, entry in ipairs(kept) do redis.call('RPUSH', KEYS[1], entry) end
+return #kept
+"""
+
+
+DOCUMENTS = "documents"
+"""The hash tag of the key with the named documents."""
+
+
+class RunKeys(NamedTuple):
+    """The keys of one run, in the order in which the script gets them. All share the hash tag `{run_id}`."""
+
+    meta: str
+    log: str
+    tombstone: str
+    blobs: str
+    inbox: str
+    commands: str
+
+
+class Keys:
+    """Every key that we use, made here and nowhere else."""
+
+    def __init__(self, prefix: str) -> None:
+        self.prefix = prefix
+        self.open = f"{prefix}:{{runs}}:open"
+        self.finished = f"{prefix}:{{runs}}:finished"
+        self.documents = f"{prefix}:{{{DOCUMENTS}}}"
+
+    def run(self, run_id: str) -> RunKeys:
+        """All keys of a run."""
+        stem = f"{self.prefix}:{{{run_id}}}:"
+        return RunKeys(stem + "meta", stem + "log", stem + "tombstone", stem + "blobs", stem + "inbox", stem + "commands")
+
+    def core(self, run_id: str) -> tuple[str, str, str]:
+        """The first three of `run`, which is all that most appends need."""
+        stem = f"{self.prefix}:{{{run_id}}}:"
+        return stem + "meta", stem + "log", stem + "tombstone"
+
+    def saved(self, task_id: str) -> str:
+        """Checkpoints of a task that were saved by hand."""
+        return f"{self.prefix}:{{{task_id}}}:saved"
+
+    def barrier(self, run_id: str) -> str:
+        """An empty write that marks a place in the replication stream; it expires after a second."""
+        return f"{self.prefix}:{{{run_id}}}:barrier"
+
+    def lease(self, owner: str) -> str:
+        """The lease of a coordinator."""
+        return f"{self.prefix}:lease:{{{owner}}}"
+
+    def queue(self, owner: str) -> str:
+        """The stream of the ids of runs that a coordinator should check. It is in the slot of the coordinator's lease."""
+        return f"{self.prefix}:queue:{{{owner}}}"
+
+    def is_ours(self, key: str) -> bool:
+        """Whether a key is one that this registry can make."""
+        if key in {self.open, self.finished, self.documents}:
+            return True
+        head, _, rest = key.partition(":{")
+        inside, _, suffix = rest.partition("}")
+        if head in {f"{self.prefix}:lease", f"{self.prefix}:queue"}:
+            return bool(inside) and not suffix
+        return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "barrier"}
+
+
+_NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}
+_STATUS = {"open": 1, "parked": 2, "finished": 3}
+
+
+def _packed(token: OwnerToken) -> bytes:
+    return f"{token.epoch}:{token.owner}".encode()
+
+
+@lru_cache(maxsize=4096)
+def _append_header(wide: int, status: str, leased: bool, token: OwnerToken, claim: OwnerToken | None) -> bytes:
+    """What most appends of one owner have in common."""
+    return Op.APPEND + bytes((wide, _STATUS[status], leased)) + frame((_packed(token), _packed(claim or token)))
+
+
+def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tuple[str, ...]]:
+    """The item of an append and the keys that it touches. `leased`: the lease of the owner that it claims from is alive."""
+    wide = 2 if entry.reopens else 1 if entry.blobs or entry.needs_blobs or entry.taken or entry.status == "finished" else 0
+    item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
+    name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
+    if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:  # most are; the same bytes as below
+        item += _one_record(entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])) + records[0]
+    else:
+        item += _length(entry.index) + frame((name, head, new_head)) + _length(len(records)) + frame(records)
+    if not wide:
+        return item, keys.core(entry.run_id)
+    taken = [command_id.encode() for command_id in entry.taken]
+    more = (entry.outcome.encode(), *frame_list(_flat(entry.blobs)), *frame_list(entry.needs_blobs), *frame_list(taken))
+    return item + frame(more), keys.run(entry.run_id)
+
+
+def admit_item(new: NewRun, nonce: bytes) -> bytes:
+    """The item of an admission; `nonce` identifies our own retry."""
+    claim = new.claim
+    token, head, append_id = (NO_OWNER, new.head, b"") if claim is None else (claim.token, claim.new_head, claim.append_id)
+    fields = (new.admission, *frame_list(new.records), head, nonce, _packed(token), append_id, *frame_list(_flat(new.blobs)))
+    return Op.ADMIT + frame(fields)
+
+
+def answer_of(entry: AppendEntry, reply: Any, url: str) -> Answer | StoreError:
+    """What the script's `reply` says about an append."""
+    if reply == 1:
+        return Answer(AnswerKind.APPENDED, entry.token, entry.index + len(entry.records), entry.new_head)
+    if isinstance(reply, Exception):
+        return as_store_error(reply)
+    word = reply[0]
+    if word == b"foreign":
+        return Answer(AnswerKind.FOREIGN, entry.token, entry.index, entry.head)
+    if word == b"error":
+        return StoreError(f"the store at {url} refused an append to run {entry.run_id!r}: {reply[1].decode()}", run_id=entry.run_id)
+    return Answer(_NOT_DONE[word], _token(reply[1]), reply[2], reply[3] or GENESIS)
+
+
+def admission_of(run_id: str, reply: list[Any], url: str) -> Admission:
+    """What the script's `reply` says about an admission. Raises StoreError."""
+    meta = meta_of(run_id, reply, url)
+    if meta is None:
+        raise StoreError(f"the store at {url} did not create run {run_id!r} and does not have it; read its log", run_id=run_id)
+    return Admission(reply[0] == 1, meta)
+
+
+def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
+    """A run as the script's `reply` shows it. Raises StoreError."""
+    if isinstance(reply[0], bytes):
+        if reply[0] == b"missing":
+            return None
+        raise refused(run_id, reply, url)
+    _, token, index, head, status, admission, outcome, expired, size = reply
+    return RunMeta(_token(token), index, head, status.decode(), admission, outcome.decode(), bool(expired), size)
+
+
+def refused(run_id: str, reply: list[Any], url: str) -> StoreError:
+    """The error for a reply that begins with a word."""
+    text = reply[1].decode()
+    if reply[0] == b"foreign":
+        return ForeignKey(f"key {text!r} holds a value of a type that is not ours; choose another prefix=", key=text)
+    return StoreError(f"the store at {url} refused a write to {run_id!r}: {text}; check its permissions")
+
+
+def _token(packed: bytes) -> OwnerToken:
+    epoch, _, owner = packed.decode().partition(":")
+    return OwnerToken(int(epoch), owner) if epoch else NO_OWNER
+
+
+def _flat(blobs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+    return [part for blob in blobs for part in blob]
+
+
+def as_store_error(error: Exception) -> StoreError:
+    """What went wrong, as the port gives it: a setting that keeps our server from starting is a failure of the store too."""
+    return error if isinstance(error, StoreError) else StoreError(str(error))

@@ -1,0 +1,280 @@
+"""The change feed of a store, for any number of subscribers: one poll serves all, as often as it is cheap, and none runs without
+subscribers.
+
+A poll reads no logs, only their lengths. Coordinators in this process report which runs have changed, so that these are read at once; all
+others are found by scanning the unfinished ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint.base import RunMeta, RunPlace, RunStore
+from agentraft_ray.client._summaries import status_of
+from agentraft_ray.errors import StoreError, StoreUnavailable
+from agentraft_ray.result import RunStatusName
+
+__all__ = ["Change", "ChangeFeed", "FeedUpdate"]
+
+_RECOUNT_S = 10.0  # between two counts from the start, which find out what has expired or was pruned
+_RECOUNT_SHARE = 0.02  # of the time that these may take
+
+
+class FinishedCounts:
+    """Counts the finished runs of `store`. They are listed in the order in which they came there, so none is counted twice."""
+
+    def __init__(self, store: RunStore) -> None:
+        self.counts: Counter[RunStatusName] = Counter()
+        self._store = store
+        self._until: RunPlace | None = None  # the newest run that is counted
+        self._recount_at = 0.0
+
+    async def update(self) -> None:
+        """Count what has finished since the last time, now and then everything. Raises StoreError; then nothing has changed."""
+        started = time.monotonic()
+        is_first, is_recount = self._until is None, started >= self._recount_at
+        until = None if is_recount else self._until
+        found: Counter[RunStatusName] = Counter()
+        newest = before = None
+        while places := await self._store.list_runs("finished", _CHUNK, before):
+            newest, before = newest or places[0], places[-1]
+            fresh = [place.run_id for place in places if until is None or place > until]
+            for meta in await self._store.metas(fresh):
+                if isinstance(meta, StoreUnavailable):
+                    raise meta
+                if isinstance(meta, RunMeta) and not meta.expired:
+                    found[status_of(meta)] += 1
+            if len(fresh) < len(places):
+                break
+            if is_first:  # a large store: show the figures while they grow
+                self.counts = Counter(found)
+        self.counts = found if is_recount else self.counts + found
+        self._until = newest or self._until
+        if is_recount:
+            now = time.monotonic()
+            self._recount_at = now + max(_RECOUNT_S, (now - started) / _RECOUNT_SHARE)
+
+
+_log = logging.getLogger("agentraft_ray")
+
+_UNFINISHED = frozenset({"running", "waiting"})
+_CHUNK = 500
+_CHANGES_MAX = 2_000  # in one update; beyond it the subscriber has to list again
+_QUEUED_UPDATES_MAX = 30
+_SCAN_SHARE = 0.1  # of the time that full scans may take
+_SCAN_S_MAX = 10.0  # between two of them, however long they take
+_RUNS_KEPT_MAX = 20_000  # of which it is known that they ended
+
+
+class Change(NamedTuple):
+    """A run that has changed: its state now, and the number of its records."""
+
+    run_id: str
+    status: RunStatusName
+    records: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FeedUpdate:
+    """One update of the feed. `running`, `waiting`, `succeeded`, `failed` and `cancelled` count the runs of the whole store. Rates are per
+    second. `is_partial`: more has changed than is listed, so list again.
+    """
+
+    number: int
+    at: float
+    running: int = 0
+    waiting: int = 0
+    succeeded: int = 0
+    failed: int = 0
+    cancelled: int = 0
+    records_per_s: float = 0.0
+    ended_per_s: float = 0.0
+    changed: tuple[Change, ...] = ()
+    is_partial: bool = False
+
+
+class ChangeFeed:
+    """Sends an update every `update_s` seconds while it has subscribers. Scans all runs every `scan_s`, less often if that is slow."""
+
+    def __init__(self, logs: RunLogs, *, update_s: float = 0.5, scan_s: float = 2.0) -> None:
+        self._logs = logs
+        self._update_s = update_s
+        self._scan_s = scan_s
+        self._known: dict[str, tuple[RunStatusName, int]] = {}  # unfinished runs
+        self._ended: dict[str, int] = {}  # runs that were reported, and how many records they had
+        self._ended_until: RunPlace | None = None
+        self._moved: set[str] = set()
+        self._subscribers: set[asyncio.Queue[FeedUpdate]] = set()
+        self._numbers = itertools.count(1)
+        self._last = FeedUpdate(number=0, at=0.0)
+        self._task: asyncio.Task[None] | None = None
+        self._finished = FinishedCounts(logs.store)
+        self._counting: asyncio.Task[None] | None = None
+
+    def moved(self, run_id: str) -> None:
+        """A run that is driven in this process has moved."""
+        if self._subscribers:
+            self._moved.add(run_id)
+
+    async def updates(self) -> AsyncIterator[FeedUpdate]:
+        """Every update from now on; the first one has the current state, and comes at once if the feed is running already."""
+        queue: asyncio.Queue[FeedUpdate] = asyncio.Queue(_QUEUED_UPDATES_MAX)
+        if self._subscribers:
+            queue.put_nowait(replace(self._last, changed=(), is_partial=True))
+        self._subscribers.add(queue)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="change feed")
+        try:
+            while True:
+                yield await queue.get()
+        finally:
+            self._subscribers.discard(queue)
+
+    async def close(self) -> None:
+        """Stop."""
+        tasks = [task for task in (self._task, self._counting) if task is not None]
+        self._task = self._counting = None
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- polling ---------------------------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        self._known.clear()
+        self._ended_until = None
+        scan_at, sent_at, is_lost, is_first = 0.0, time.monotonic(), False, True
+        while self._subscribers:
+            started = time.monotonic()
+            try:
+                changed, records = await (self._scan(is_first) if started >= scan_at else self._read_moved())
+                if started >= scan_at or any(change.status not in _UNFINISHED for change in changed.values()):
+                    await self._count()
+                is_lost = False
+            except StoreError as error:
+                if not is_lost:
+                    _log.warning("the changes of the store cannot be read: %s; trying again", error)
+                is_lost, changed, records = True, {}, 0
+            else:
+                now = time.monotonic()
+                if started >= scan_at:
+                    scan_at = now + max(self._scan_s, min(_SCAN_S_MAX, (now - started) / _SCAN_SHARE))
+                self._publish(changed, records, now - sent_at, is_first)
+                sent_at, is_first = now, False
+            await asyncio.sleep(max(0.0, started + self._update_s - time.monotonic()))
+
+    async def _count(self) -> None:
+        """Count the finished runs in the background; no update waits long for it."""
+        counting = self._counting = self._counting or asyncio.create_task(self._finished.update(), name="counting runs")
+        await asyncio.wait([counting], timeout=self._scan_s)
+        if counting.done():
+            self._counting = None
+            counting.result()
+
+    async def _scan(self, is_first: bool) -> tuple[dict[str, Change], int]:
+        """Scan all unfinished runs, and those that have finished since the last scan."""
+        self._moved.clear()
+        known, seen, before = self._known, {}, None
+        changed: dict[str, Change] = {}
+        records = 0
+        while places := await self._logs.store.list_runs("unfinished", _CHUNK, before):
+            before = places[-1]
+            for run_id, meta in await self._metas([place.run_id for place in places]):
+                if meta.status == "finished":
+                    continue
+                seen[run_id] = current = (status_of(meta), meta.index)
+                self._ended.pop(run_id, None)  # it is tried again
+                if known.get(run_id) != current and not is_first:
+                    changed[run_id] = Change(run_id, *current)
+                    records += meta.index - known.get(run_id, ("", 0))[1]
+        gone = [run_id for run_id in known if run_id not in seen]
+        self._known = seen
+        for run_id, meta in await self._metas([*gone, *await self._newly_ended(is_first)]):
+            if meta.status == "finished" and self._ended.get(run_id) != meta.index:
+                changed[run_id] = Change(run_id, status_of(meta), meta.index)
+                records += max(0, meta.index - known.get(run_id, ("", 0))[1])
+                self._note_end(run_id, meta)
+        return changed, records
+
+    async def _read_moved(self) -> tuple[dict[str, Change], int]:
+        """Read the runs that are reported as changed."""
+        run_ids, self._moved = list(self._moved), set()
+        changed: dict[str, Change] = {}
+        records = 0
+        before = {run_id: self._known[run_id] for run_id in run_ids if run_id in self._known}
+        for run_id, meta in await self._metas(run_ids):
+            current = (status_of(meta), meta.index)
+            if before.get(run_id) == current or self._ended.get(run_id) == meta.index:
+                continue
+            changed[run_id] = Change(run_id, *current)
+            records += max(0, meta.index - before.get(run_id, ("", 0))[1])
+            if meta.status == "finished":
+                self._known.pop(run_id, None)
+                self._note_end(run_id, meta)
+            else:
+                self._known[run_id] = current
+        return changed, records
+
+    async def _metas(self, run_ids: list[str]) -> list[tuple[str, RunMeta]]:
+        found = []
+        for run_id, meta in zip(run_ids, await self._logs.store.metas(run_ids), strict=True):
+            if isinstance(meta, StoreUnavailable):
+                raise meta
+            if isinstance(meta, RunMeta) and not meta.expired:
+                found.append((run_id, meta))
+        return found
+
+    async def _newly_ended(self, is_first: bool) -> list[str]:
+        """Runs that have finished since the last scan."""
+        newest = await self._logs.store.list_runs("finished", _CHUNK)
+        until, self._ended_until = self._ended_until, newest[0] if newest else self._ended_until
+        if is_first:
+            self._ended |= {run_id: meta.index for run_id, meta in await self._metas([place.run_id for place in newest])}
+            return []
+        return [place.run_id for place in newest if (until is None or place > until) and place.run_id not in self._ended]
+
+    def _note_end(self, run_id: str, meta: RunMeta) -> None:
+        _remember(self._ended, run_id, meta.index)
+
+    def _publish(self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool) -> None:
+        ended = sum(change.status not in _UNFINISHED for change in changed.values())
+        counts = self._finished.counts
+        waiting = sum(status == "waiting" for status, _ in self._known.values())
+        elapsed_s = max(elapsed_s, 1e-3)
+        self._last = update = FeedUpdate(
+            number=next(self._numbers),
+            at=time.time(),
+            running=len(self._known) - waiting,
+            waiting=waiting,
+            succeeded=counts["succeeded"],
+            failed=counts["failed"],
+            cancelled=counts["cancelled"],
+            records_per_s=records / elapsed_s,
+            ended_per_s=ended / elapsed_s,
+            changed=tuple(itertools.islice(changed.values(), _CHANGES_MAX)),
+            is_partial=is_first or len(changed) > _CHANGES_MAX,
+        )
+        for queue in self._subscribers:
+            if queue.full():  # a subscriber that is this slow lists again
+                queue.get_nowait()
+                while not queue.empty():
+                    queue.get_nowait()
+                queue.put_nowait(replace(update, is_partial=True))
+            else:
+                queue.put_nowait(update)
+
+
+def _remember(known: dict[str, int], run_id: str, records: int) -> None:
+    """Remember how many records a run has; the oldest entries are dropped."""
+    known.pop(run_id, None)
+    known[run_id] = records
+    if len(known) > _RUNS_KEPT_MAX:
+        del known[next(iter(known))]

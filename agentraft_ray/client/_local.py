@@ -1,0 +1,393 @@
+"""The connection of a coordinator whose runs execute in this process. It hosts one `RunManager` on each event loop that uses it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from agentraft_ray._protocol.messages import Announce
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.commands import end_unattended
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray._runtime.definitions import DefinitionRecorder
+from agentraft_ray._runtime.event_loop import lasting_loop
+from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
+from agentraft_ray._runtime.recovery import changed_pipeline
+from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
+from agentraft_ray.client._client import Client
+from agentraft_ray.client._coordinator import Submitted, background_result
+from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import RunResult, add_actions, error_result, result_with
+from agentraft_ray.telemetry._tracing import current_trace
+
+__all__ = ["LocalConnection"]
+
+_log = logging.getLogger("agentraft_ray")
+
+T = TypeVar("T")
+
+_INTERRUPT_DRAIN_S = 10.0  # time for an interrupted `run_sync` to release its run
+
+
+class _Host:
+    """The manager of one event loop, and the tasks that wait for its background runs."""
+
+    def __init__(self, manager: RunManager[LocalPipeline], hosted: LocalPipeline) -> None:
+        self.manager = manager
+        self.hosted = hosted
+        self.background: dict[str, asyncio.Task[RunResult]] = {}
+        self.callers = 0
+        self.has_no_callers = asyncio.Event()
+
+    def forget(self, run_id: str, work: asyncio.Task[RunResult]) -> None:
+        if self.background.get(run_id) is work:
+            del self.background[run_id]
+
+    async def close(self) -> None:
+        await asyncio.sleep(0)  # a task that is cancelled before it starts would not release its run
+        background = list(self.background.values())
+        for work in background:
+            work.cancel()
+        await asyncio.gather(*background, return_exceptions=True)
+        left = await self.manager.close()
+        if self.callers:  # they are waiting for their cancelled steps and their hooks
+            self.has_no_callers.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(2 * self.manager.scheduler.drain_s):
+                    await self.has_no_callers.wait()
+        if left or self.callers:
+            _log.warning("%d runs did not end when their coordinator was closed; their store is closed under them", left or self.callers)
+        await self.manager.owner.release()
+        await self.hosted.children.close()
+
+
+class _Caller:
+    """The `Follower` for a task of this process that waits for a run. It holds the owner's lease from `start` to the end of `result`."""
+
+    __slots__ = ("_client", "_events", "_host", "_outcome", "_run", "_run_id", "_started", "_task", "_until_waiting", "_woken")
+
+    def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None, *, until_waiting: bool) -> None:
+        self._host = host
+        self._client = client
+        self._run_id = run_id
+        self._until_waiting = until_waiting
+        self._events = None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
+        self._started = time.perf_counter()
+        self._task: asyncio.Task[Any] | None = None
+        self._run: ManagedRun[Any] | None = None
+        self._outcome: RunReport | RunResult | Exception | None = None
+        self._woken: asyncio.Future[None] | None = None  # an `asyncio.Event` would add a kilobyte to each live run
+
+    async def start(self, submission: RunRequest[LocalPipeline]) -> bool:
+        """Submit the run, and return whether it was created. `result` must follow."""
+        host = self._host
+        submission.follower, submission.listening = self, self._events is not None
+        await host.manager.owner.enter()
+        host.callers += 1
+        try:
+            return _raised((await host.manager.submit([submission]))[0])
+        except BaseException:
+            await self._leave()
+            raise
+
+    async def result(self) -> RunResult:
+        """Wait for the run. Cancelling the call drains the run, unless another caller waits for it too."""
+        manager = self._host.manager
+        self._task = asyncio.current_task()
+        try:
+            await self._wait()
+            return await self._result()
+        except (StoreError, RunWaiting) as error:
+            commits = None if self._run is None else self._run.commits
+            return error_result(self._run_id, error, self._host.hosted.plan.size, self._started, commits)
+        except asyncio.CancelledError:
+            self._run = self._run or manager.runs.get(self._run_id)
+            if self._outcome is None and manager.release(self._run_id, self):
+                self._until_waiting = True
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(manager.scheduler.drain_s):
+                        await self._wait()
+            raise
+        finally:
+            await self._leave()
+
+    async def _wait(self) -> None:
+        if self._outcome is None:
+            self._woken = asyncio.get_running_loop().create_future()
+            await self._woken
+
+    async def _leave(self) -> None:
+        host, outcome = self._host, self._outcome
+        manager = host.manager
+        if outcome is None:
+            manager.unfollow(self._run_id, self)
+        try:
+            if self._run is not None and self._run.stopping:  # a step that ignores its cancellation is left behind
+                await asyncio.wait(self._run.stopping, timeout=manager.scheduler.drain_s)
+            await manager.stop_if_idle()
+        finally:
+            try:
+                await manager.owner.leave(keeps_lease=isinstance(outcome, RunReport) and outcome.output is not None)
+                if self._events is not None:
+                    await self._events.flush()
+            finally:
+                host.callers -= 1
+                if not host.callers:
+                    host.has_no_callers.set()
+
+    async def _result(self) -> RunResult:
+        outcome, run = self._outcome, self._run
+        if isinstance(outcome, Exception):
+            raise outcome
+        if isinstance(outcome, RunReport):
+            assert outcome.commits is not None
+            state = outcome.state
+            outputs = self._client.outputs_of(state, self._host.hosted.compiled) if outcome.run is None else outcome.run.outputs
+            result = result_with(state, outputs, outcome.commits, self._started, outcome.output)
+        else:
+            assert outcome is not None
+            assert run is not None
+            result, state, outputs = outcome, run.state, run.outputs
+        if state.may_have_actions:
+            add_actions(result, await outputs.actions())
+        return result
+
+    def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:
+        self._outcome, self._run = outcome, run or self._run
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    # --- Follower ------------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_cancelled(self) -> bool:
+        return self._task is not None and self._task.cancelling() > 0
+
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        if self._events is not None:
+            self._events.attached(index, admitted)
+
+    def event(self, run_id: str, announce: Announce) -> None:
+        if self._events is not None:
+            self._events.event(announce)
+
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        if not (self._until_waiting or run.is_gone or any(wait.kind == "rewound" for wait in run.state.parked or ())):
+            return True
+        assert run.commits is not None
+        result = result_with(run.state, run.outputs, run.commits, self._started, None)
+        result.resume_at = run.machine.wake_at
+        self._end(result, run)
+        return False
+
+    def finished(self, report: RunReport) -> None:
+        self._end(report, report.run)
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        self._end(error, run)
+
+
+class _LoopState:
+    """The host of one event loop once the store is open there, and the number of `run_sync` calls that use it."""
+
+    def __init__(self) -> None:
+        self.host: _Host | None = None
+        self.blocked = 0
+        self.lock = asyncio.Lock()
+
+
+class LocalConnection:
+    """See `ManagerConnection`.
+
+    Args:
+        make_pipeline: Prepares the pipeline for execution on the running event loop.
+        mirror: A checkpoint store of the user's to keep up to date.
+        owns_store: Whether `close` closes the store.
+        recorder: Writes the pipeline's definition when the store is first opened.
+    """
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        client: Client,
+        make_pipeline: Callable[[], LocalPipeline],
+        *,
+        mirror: Mirror | None = None,
+        owns_store: bool = False,
+        recorder: DefinitionRecorder | None = None,
+    ) -> None:
+        self._compiled = compiled
+        self._client = client
+        self._make_pipeline = make_pipeline
+        self._mirror = mirror
+        self._owns_store = owns_store
+        self._recorder = recorder
+        self._known = AcknowledgedLogs()
+        self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
+        self._loops_lock = threading.Lock()
+
+    async def run(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> RunResult:
+        """See `ManagerConnection.run`."""
+        started = time.perf_counter()
+        try:
+            host = await self._open()
+            caller = _Caller(host, self._client, run_id, hook, until_waiting=True)
+            await caller.start(self._submission(host, run_id, task, budget, in_background=False))
+        except DurabilityUnverified:
+            raise
+        except StoreError as error:
+            return error_result(run_id, error, self._compiled.plan.size, started)
+        return await caller.result()
+
+    async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
+        """See `ManagerConnection.submit`."""
+        created, work = await self._follow(run_id, task, budget, hook)
+
+        async def result() -> RunResult:
+            nonlocal work
+            if work.cancelled():  # by `close`, or at the end of its event loop
+                _, work = await self._follow(run_id, None, None, hook)
+            return await background_result(work, run_id, self._compiled.plan.size)
+
+        return Submitted(created, result)
+
+    async def _follow(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> tuple[bool, asyncio.Task[RunResult]]:
+        """Return whether the run was created, and the one task that waits for it in the background."""
+        host = await self._open()
+        submission, created = self._submission(host, run_id, task, budget, in_background=True), False
+        work = host.background.get(run_id)
+        if work is None or work.done():
+            caller = _Caller(host, self._client, run_id, hook, until_waiting=False)
+            created = await caller.start(submission)
+            work = host.background[run_id] = asyncio.create_task(caller.result(), name=f"run {run_id}")
+            work.add_done_callback(lambda done: host.forget(run_id, done))
+            await asyncio.sleep(0)  # the task must have started before the event loop can shut down, or it would not release the run
+        elif submission.task is not None:
+            await self._client.logs.admit(run_id, submission.task, host.hosted.plan)  # raises for another task under this id
+        return created, work
+
+    def _submission(
+        self, host: _Host, run_id: str, task: Task | None, budget: Budget | None, *, in_background: bool
+    ) -> RunRequest[LocalPipeline]:
+        return RunRequest(
+            run_id,
+            host.hosted,
+            None if task is None else task_record(task, self._compiled.limits),
+            budget=None if budget is None else budget_spec(budget),
+            trace=current_trace(),
+            restart=not in_background,
+            passive=in_background and task is None,
+        )
+
+    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """See `ManagerConnection.call`."""
+        with contextlib.closing(work):
+            await self._open()
+            return await work
+
+    def follows(self, run_id: str) -> bool:
+        """See `ManagerConnection.follows`."""
+        return any(state.host is not None and state.host.manager.holds(run_id) for state in self._loops.values())
+
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
+        """See `ManagerConnection.changed`."""
+        manager = await self.manager()
+        with contextlib.suppress(StoreError):  # the change itself is stored
+            if manager.holds(run_id):
+                await manager.deliver([run_id])
+                return
+            meta = await manager.logs.meta(run_id)
+            if meta.status == "open" and meta.token.owner == manager.owner.id:  # dropped after an error; the lease keeps others away
+                async with manager.owner as owner:
+                    await end_unattended(manager.logs, owner.id, run_id, poll_s=manager.poll_s)
+            elif created and meta.status != "finished" and self._known.get(run_id) is None:
+                self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
+
+    def block_on(self, work: Coroutine[Any, Any, T]) -> T:
+        """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as the process."""
+        with contextlib.suppress(RuntimeError):
+            asyncio.get_running_loop()
+            work.close()
+            raise InvalidConfig("run_sync was called inside a running event loop; write `await coordinator.run(task)` there")
+        return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
+
+    async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:
+        state = self._state()
+        state.blocked += 1
+        try:
+            return await work
+        finally:
+            state.blocked -= 1
+            if not state.blocked:
+                await self.close()
+
+    async def close(self) -> None:
+        """See `ManagerConnection.close`."""
+        state = self._state()
+        async with state.lock:
+            host, state.host = state.host, None
+            if host is not None:
+                await host.close()
+                if self._owns_store and not any(other.host for other in self._loops.values()):  # else each loop releases it when it ends
+                    await self._client.store.close()
+
+    async def manager(self) -> RunManager[LocalPipeline]:
+        """Return the manager of the running event loop."""
+        return (await self._open()).manager
+
+    def _state(self) -> _LoopState:
+        loop = asyncio.get_running_loop()
+        state = self._loops.get(loop)
+        if state is None:
+            state = _LoopState()
+            with self._loops_lock:
+                self._loops = {other: one for other, one in self._loops.items() if not other.is_closed()} | {loop: state}
+        return state
+
+    async def _open(self) -> _Host:
+        state = self._state()
+        if state.host is None:
+            async with state.lock:  # runs that start together share one manager and one lease
+                if state.host is None:
+                    await self._client.store.open()
+                    if self._recorder is not None:
+                        await self._recorder.record(self._client.store)
+                    state.host = self._new_host()
+        return state.host
+
+    def _new_host(self) -> _Host:
+        logs = self._client.logs
+        manager: RunManager[LocalPipeline] = RunManager(
+            logs,
+            Owner(logs.store, self._client.lease_ttl_s),
+            LocalExecutor,
+            self._find_pipeline,
+            persistent=False,
+            known=self._known,
+            mirror=self._mirror,
+            collects_commits=True,
+        )
+        return _Host(manager, self._make_pipeline())
+
+    async def _find_pipeline(self, admitted: Plan) -> LocalPipeline:
+        raise changed_pipeline(admitted, self._compiled.plan)
+
+
+def _raised(answer: bool | AgentRaftError) -> bool:
+    if isinstance(answer, AgentRaftError):
+        raise answer
+    return answer

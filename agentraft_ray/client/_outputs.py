@@ -1,0 +1,305 @@
+"""The outputs of a run for people: a step's current output, or the one at a position of the log, discarded or not.
+
+The terminal, the HTTP API and the monitor display a value alike: a text word for word, everything else as Python would write it. Nothing is
+hidden. Two values that look the same have the same bytes, so a person approves the digest of exactly what was displayed.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+import struct
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol.records import (
+    AttemptRejected,
+    CallRecorded,
+    Certificate,
+    OutputProposed,
+    Payload,
+    RunAdmitted,
+    StepCommitted,
+    verdict_in,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint._codec import Kept, decode_output, taken_apart
+from agentraft_ray.client._views import OutputView, json_value, verdict_view
+from agentraft_ray.errors import AgentRaftError, LogCorrupted
+from agentraft_ray.verifier._quoting import MAX_QUOTED_CHARS, offending_values
+from agentraft_ray.verifier._untrusted_text import written_out
+
+__all__ = ["ALL", "display_text", "output_at", "output_now", "rejected_outputs"]
+
+_NANS = {"7ff8000000000000": "nan", "fff8000000000000": "-nan"}
+_DIGITS_MAX = 1_000  # of a whole number; Python takes long to write more of them
+
+
+@dataclass(frozen=True, slots=True)
+class DisplayText:
+    """A part of a value as text. `is_text`: the value is a text, shown word for word. `next` = where the next part
+    begins; None where this one is the last."""
+
+    text: str
+    is_text: bool
+    next: int | None = None
+
+
+def display_text(data: bytes, start: int = 0, count: int | None = None) -> DisplayText:
+    """The value that was encoded as `data`: `count` characters of it from the one at `start` on. Raises LogCorrupted."""
+    value = taken_apart(data)
+    is_text = isinstance(value, str) and value.replace("\r\n", "\n") == written_out(value.replace("\r\n", "\n"), _escaped)
+    pieces: Iterable[str] = [value] if is_text else _written(value, "\n")
+    end = None if count is None else start + count
+    text = _between(pieces, start, None if end is None else end + 1)
+    if count is None or len(text) <= count:
+        return DisplayText(text, is_text)
+    return DisplayText(text[:count], is_text, end)
+
+
+def _between(pieces: Iterable[str], start: int, end: int | None) -> str:
+    """The characters from `start` to `end`. What comes behind is not even written."""
+    found, at = [], 0
+    for piece in pieces:
+        if at + len(piece) > start:
+            found.append(piece[max(0, start - at) : None if end is None else end - at])
+        at += len(piece)
+        if end is not None and at >= end:
+            break
+    return "".join(found)
+
+
+def _written(value: Any, line: str) -> Iterator[str]:
+    """A value in pieces; `line` = a line break with the indentation of its parent."""
+    match value:
+        case str():
+            yield _quoted(value, line)
+        case float() if math.isnan(value):
+            bits = struct.pack(">d", value).hex()  # there are many that are no number, and each has other bytes
+            yield _NANS.get(bits, f"nan_{bits}")
+        case list():
+            yield from _items("[", value, "]", line)
+        case dict():
+            yield from _pairs("{", itertools.chain.from_iterable(value.items()), "}", line)
+        case Kept():
+            yield from _kept(value.kind, value.content, line)
+        case _:  # None, numbers and bytes
+            yield repr(value)
+
+
+def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
+    match kind:
+        case "tuple":
+            yield from _items("(", content, ",)" if len(content) == 1 else ")", line)
+        case "set":
+            yield from _items("{", content, "}", line) if content else ["set()"]
+        case "pairs":
+            yield from _pairs("{", content, "}", line)
+        case "frozenset":
+            yield from _items("frozenset([", content, "])", line)
+        case "text" if content[0] == "int":
+            number = int(content[1], 16)
+            yield str(number) if abs(number) < 10**_DIGITS_MAX else content[1]
+        case "text" | "collection":
+            yield from _items(f"{content[0]}(", content[1:], ")", line)
+        case "moment":
+            yield from _items("datetime(" if "T" in content[0] else "time(" if ":" in content[0] else "date(", content, ")", line)
+        case "duration":
+            yield from _items("timedelta(", content, ")", line)
+        case "instance":
+            name, fields, *rest = content
+            yield from _fields(name, fields, rest, line)
+        case "member":
+            name, member, inner = content
+            yield from _items(f"{name}.{member}(", [inner], ")", line)
+        case _:  # a class that extends a text, a number or a container
+            yield from _items(f"{content[0]}(", content[1:], ")", line)
+
+
+def _items(opening: str, items: Iterable[Any], closing: str, line: str) -> Iterator[str]:
+    yield opening
+    inner, comma = line + "  ", ""
+    items = list(items)
+    is_short = len(items) == 1 and not isinstance(items[0], (list, dict, Kept))
+    for item in items:
+        yield comma if is_short else comma + inner
+        yield from _written(item, line if is_short else inner)
+        comma = ","
+    yield closing if is_short or not items else line + closing
+
+
+def _pairs(opening: str, flat: Iterable[Any], closing: str, line: str) -> Iterator[str]:
+    yield opening
+    inner, comma = line + "  ", ""
+    pairs = iter(flat)
+    for key, item in zip(pairs, pairs, strict=True):
+        yield comma + inner
+        yield from _written(key, inner)
+        yield ": "
+        yield from _written(item, inner)
+        comma = ","
+    yield line + closing if comma else closing
+
+
+def _fields(name: str, fields: dict[str, Any], rest: list[Any], line: str) -> Iterator[str]:
+    """An instance of a class. `rest` = what its library keeps beside the fields: which are not set, which were given, private ones."""
+    yield f"{name}("
+    inner, comma = line + "  ", ""
+    is_usual = not rest or rest == [[], sorted(fields), False, None]
+    for field, item in [*fields.items(), *([] if is_usual else [("_besides", rest)])]:
+        yield comma + inner + (field if field.isidentifier() and field.isascii() else f"**{_quoted(field, inner)}") + "="
+        yield from _written(item, inner)
+        comma = ","
+    yield line + ")" if comma else ")"
+
+
+def _quoted(text: str, line: str) -> str:
+    """A text in quotes, a line of its own for each of its lines."""
+    escaped = written_out(text.replace("\\", "\\\\").replace('"', '\\"'), _escaped).replace("\t", "\\t")
+    lines = escaped.split("\n")
+    last = lines.pop()
+    parts = [f'"{one}\\n"' for one in lines] + ([f'"{last}"'] if last or not lines else [])
+    return (line + "  ").join(["", *parts]) if len(parts) > 1 else parts[0]
+
+
+def _escaped(char: str, times: int) -> str:
+    """An invisible character as Python writes it."""
+    return char.encode("unicode_escape").decode() * times
+
+
+ALL: tuple[int, int | None] = (0, None)
+"""Which characters of an output as text are wanted: from where on, and how many."""
+
+_VALUE_BYTES_MAX = 256 * 1024
+_REJECTED_MAX = 100
+_MAX_HIGHLIGHTS = 200
+
+
+async def output_now(logs: RunLogs, state: RunState, step: int, part: tuple[int, int | None] = ALL) -> OutputView:
+    """The output that waits for a decision, else the one that is committed. Raises AgentRaftError for none, LogCorrupted."""
+    proposal = state.proposed.get(step)
+    if proposal is not None:
+        return await _output_view(logs, state, step, proposal.output, "proposed", proposal.certificate, -1, part)
+    if state.is_committed(step):
+        return await output_at(logs, state, state.position(step), part)
+    name = state.plan.name(step)
+    raise AgentRaftError(f"run {state.run_id}: step {name!r} has no output now", run_id=state.run_id, step=name)
+
+
+async def output_at(logs: RunLogs, state: RunState, position: int, part: tuple[int, int | None] = ALL) -> OutputView:
+    """The output that a record is about, also that of a call inside of a step; at 0 the inputs of the task.
+
+    Raises AgentRaftError for none, or for one that was not kept.
+    """
+    record = await logs.record(state.run_id, position)
+    match record:
+        case RunAdmitted(task=task):
+            inputs = Payload(digest(task.inputs), len(task.inputs), task.inputs)
+            return await _output_view(logs, state, None, inputs, "committed", None, position, part)
+        case AttemptRejected():
+            found = await _rejected(logs, state, record, position, part)
+            if found is None:
+                raise AgentRaftError(
+                    f"run {state.run_id}: the rejected output at record {position} was not kept; wrap(keep_rejected=True) keeps them",
+                    run_id=state.run_id,
+                )
+            return found
+        case StepCommitted(certificate=certificate):
+            step = certificate.step
+            is_current = state.is_committed(step) and state.position(step) == position
+            return await _output_view(
+                logs, state, step, record.output, "committed" if is_current else "rolled_back", certificate, position, part
+            )
+        case CallRecorded(output=Payload() as output):
+            return await _output_view(logs, state, record.step, output, "called", None, position, part)
+        case OutputProposed():
+            return await _output_view(logs, state, record.step, record.output, "proposed", record.certificate, position, part)
+        case _:
+            raise AgentRaftError(f"run {state.run_id}: record {position} has no output", run_id=state.run_id)
+
+
+async def rejected_outputs(logs: RunLogs, state: RunState) -> list[OutputView]:
+    """The last rejected outputs that were kept, oldest first. Raises LogCorrupted."""
+    if not state.plan.policies.keep_rejected:
+        return []
+    rejections: deque[tuple[int, AttemptRejected]] = deque(maxlen=_REJECTED_MAX)
+    async for so_far, record in logs.replay(state.run_id):
+        if isinstance(record, AttemptRejected):
+            rejections.append((so_far.index - 1, record))
+    found = [await _rejected(logs, state, record, position, ALL) for position, record in rejections]
+    return [output for output in found if output is not None]
+
+
+async def _rejected(
+    logs: RunLogs, state: RunState, record: AttemptRejected, position: int, part: tuple[int, int | None]
+) -> OutputView | None:
+    """The output that was rejected; None where it was not kept."""
+    certificate = verdict_in(record)
+    data = await logs.blob(state.run_id, certificate.output)
+    if data is None:
+        return None
+    payload = Payload(certificate.output, len(data), data)
+    return await _output_view(logs, state, certificate.step, payload, "rejected", certificate, position, part)
+
+
+async def _output_view(
+    logs: RunLogs,
+    state: RunState,
+    step: int | None,
+    payload: Payload,
+    standing: Literal["committed", "proposed", "rejected", "rolled_back", "called"],
+    certificate: Certificate | None,
+    position: int,
+    part: tuple[int, int | None],
+) -> OutputView:
+    data = payload.data
+    if data is None:
+        data = await logs.blob(state.run_id, payload.digest)
+        if data is None:
+            raise LogCorrupted(
+                f"run {state.run_id}: the output at position {position} is not in the store any more; audit the log",
+                run_id=state.run_id,
+                index=position,
+            )
+    is_small = payload.size <= _VALUE_BYTES_MAX
+    found = display_text(data, *part) if is_small else await runtime_threads.run(display_text, data, *part)
+    return OutputView(
+        step="" if step is None else state.plan.name(step),
+        state=standing,
+        digest=payload.digest.hex(),
+        size_bytes=payload.size,
+        text=found.text,
+        is_text=found.is_text,
+        next=found.next,
+        is_shown=is_small,
+        value=json_value(decode_output(data)) if is_small else None,
+        position=position,
+        attempt=0 if certificate is None else certificate.attempt,
+        verdict=None if certificate is None else verdict_view(certificate),
+        highlights=_highlights(found, certificate),
+    )
+
+
+def _highlights(shown: DisplayText, certificate: Certificate | None) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of a text that hold the offending values of a verdict."""
+    if certificate is None or certificate.passed or certificate.remarks is None:
+        return ()
+    values = sorted(offending_values(certificate.remarks.evidence), key=len, reverse=True)
+    patterns = [_pattern(value, is_quoted=not shown.is_text) for value in values if value.strip()]
+    matches = re.finditer("|".join(patterns), shown.text) if patterns else ()
+    return tuple(match.span() for match in itertools.islice(matches, _MAX_HIGHLIGHTS))
+
+
+def _pattern(value: str, *, is_quoted: bool) -> str:
+    """Return a regular expression for a value as a whole word or number, so that "5" matches neither "150" nor "5.2"."""
+    words = [_quoted(word, "")[1:-1] if is_quoted else word for word in value.split()]
+    before = r"(?<!\d)(?<!\d[.,])" if value[0].isdigit() else r"(?<![A-Za-z])" if value[0].isalpha() else ""
+    after = r"(?![.,]?\d)" if value[-1].isdigit() else r"(?![A-Za-z])" if value[-1].isalpha() else ""
+    space = r'(?:\s|\\n"\n *"|\\t)+' if is_quoted else r"\s+"
+    return before + space.join(map(re.escape, words)) + ("" if len(value) >= MAX_QUOTED_CHARS else after)  # a long value was cut

@@ -1,0 +1,88 @@
+"""Reads the trace of any attempt at a step, including attempts whose calls have since been discarded."""
+
+from __future__ import annotations
+
+from agentraft_ray._protocol.records import AttemptFailed, AttemptRejected, CallRecorded, CallsForgotten, Record, RolledBack, RunReopened
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.trace import Trace
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.trace import TracedCall
+
+__all__ = ["Attempts", "read_attempts", "trace_of_attempt"]
+
+
+async def trace_of_attempt(logs: RunLogs, run_id: str, step: int, attempt: int | None) -> tuple[TracedCall, ...]:
+    """See `Client.trace`."""
+    attempts = Attempts(step)
+    _, attempt = await read_attempts(logs, run_id, attempts, attempt)
+    return await CallReader(logs.store, logs.cipher, run_id).trace(attempts.positions(attempt))
+
+
+async def read_attempts(logs: RunLogs, run_id: str, attempts: Attempts, attempt: int | None) -> tuple[RunState, int]:
+    """Replay a log into `attempts`. Return the run's state and the number of the attempt, which defaults to the latest."""
+    state = RunState(run_id)
+    async for state, _ in logs.replay(run_id, attempts.note):  # noqa: B007 - the last state is used below
+        pass
+    current = state.history(attempts.step).attempt
+    attempts.capture(state)
+    if attempt is None:
+        attempt = attempts.latest(state)
+    if not 0 <= attempt <= current:
+        name = state.plan.name(attempts.step)
+        raise AgentRaftError(f"run {run_id}: the attempt of step {name!r} must be 0 to {current}, got {attempt}", run_id=run_id, step=name)
+    return state, attempt
+
+
+class Attempts:
+    """Captures the trace of each attempt at one step just before a record discards calls.
+
+    Attributes:
+        traces: The traces by attempt number.
+        started: The numbers of the attempts that have left a record.
+    """
+
+    def __init__(self, step: int) -> None:
+        self.traces: dict[int, Trace] = {}
+        self.started: set[int] = set()
+        self.step = step
+        self._has_forgotten = False  # the previous record discarded calls, as happens just before `AttemptFailed`
+
+    def note(self, state: RunState, record: Record) -> None:
+        """Process a record. `state` is the state before it."""
+        step = self.step
+        match record:
+            case CallRecorded() if record.step == step:
+                self.started.add(record.attempt)
+            case CallsForgotten() if record.step == step:
+                self.capture(state)
+            case AttemptFailed() if record.step == step:
+                self.started.add(record.attempt)
+                if not self._has_forgotten:
+                    self.capture(state)
+            case AttemptRejected() if record.certificate.step == step:
+                self.started.add(record.certificate.attempt)
+                self.capture(state, record.certificate.sample)
+            case RolledBack() | RunReopened() if self.has_started(state):
+                self.started.add(state.history(step).attempt)
+                self.capture(state)
+        self._has_forgotten = isinstance(record, CallsForgotten) and record.step == step
+
+    def latest(self, state: RunState) -> int:
+        """Return the number of the latest attempt that has left a record, or of the current attempt if none has."""
+        current = state.history(self.step).attempt
+        return current if self.has_started(state) or not current else max(self.started, default=current)
+
+    def positions(self, attempt: int) -> tuple[int, ...]:
+        """Return the log positions of an attempt's trace."""
+        return self.traces.get(attempt, Trace()).positions
+
+    def has_started(self, state: RunState) -> bool:
+        """Return True if the step's current attempt has left a record."""
+        return state.is_committed(self.step) or self.step in state.proposed or state.history(self.step).attempt in self.started
+
+    def capture(self, state: RunState, sample: int | None = None) -> None:
+        """Store the trace of the current attempt. A vote that has no winner includes the calls of all samples."""
+        proposal = state.proposed.get(self.step)
+        self.traces[state.history(self.step).attempt] = state.trace_of(self.step, sample if proposal is None else proposal.sample)

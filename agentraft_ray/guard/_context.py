@@ -1,0 +1,187 @@
+"""The input of a guard's rules: the proposed call, the step's earlier calls, and fresh reads."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, TypeVar, overload
+
+from agentraft_ray._blocking import user_threads
+from agentraft_ray._outages import outage_of
+from agentraft_ray.guard._tools import bind_arguments, function_of, name_of
+from agentraft_ray.pipeline import Task
+from agentraft_ray.trace import TracedCall
+
+__all__ = ["GuardTrace", "Read", "ReadLog", "SyncGuardTrace"]
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Read(NamedTuple):
+    """A request of `GuardTrace.read`.
+
+    Attributes:
+        name: The name of the function or tool.
+        function: The sync or async function.
+        args: Its positional arguments.
+        kwargs: Its keyword arguments.
+    """
+
+    name: str
+    function: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: Mapping[str, Any]
+
+    @property
+    def arguments(self) -> dict[str, Any]:
+        """All arguments by parameter name, including defaults."""
+        return bind_arguments(self.function, self.args, self.kwargs)
+
+    def run(self) -> Any:
+        """Call the function, and return its result or awaitable."""
+        return self.function(*self.args, **self.kwargs)
+
+
+@dataclass(slots=True)
+class ReadLog:
+    """The state of the reads of one rule.
+
+    Attributes:
+        is_async: Whether the rule awaits its reads.
+        unfinished: The number of reads that were requested and have not been awaited.
+        outage: The exception of a read whose service was unavailable. It counts even if the rule catches it.
+    """
+
+    is_async: bool = True
+    unfinished: int = 0
+    outage: Exception | None = None
+
+    def note_error(self, error: Exception) -> None:
+        """Remember `error` if it reports an outage."""
+        if outage_of(error) is not None:
+            self.outage = error
+
+
+@dataclass(slots=True)
+class _BaseTrace:
+    """The members that `GuardTrace` and `SyncGuardTrace` share."""
+
+    call: TracedCall
+    calls: Sequence[TracedCall] = ()
+    task: Task = field(default_factory=lambda: Task("", id="guard"))
+    reader: Callable[[Read], Any] = Read.run
+    history: Sequence[tuple[str, Any]] = ()
+    _reads: ReadLog = field(default_factory=ReadLog, repr=False, compare=False)
+
+    @property
+    def user_messages(self) -> list[str]:
+        """The text of the user messages that the agent's model has received, oldest first.
+
+        This includes the hint after a rejection. It excludes the prompts of sub-agents, which a model wrote.
+        """
+        requests = [call for call in self.calls if call.kind == "model"]
+        depth = min((call.depth for call in requests), default=0)
+        messages = [message for call in requests if call.depth == depth for message in call.arguments.get("messages", ())]
+        return [str(message["content"]) for message in messages if isinstance(message, Mapping) and message.get("role") == "user"]
+
+    def user_said(self, pattern: str) -> bool:
+        """Return True if a regular expression matches part of any of `user_messages`, ignoring case."""
+        return any(map(re.compile(pattern, re.IGNORECASE).search, self.user_messages))
+
+    def results(self, tool: object, /, **arguments: object) -> list[Any]:
+        """Return the results of the successful calls of a tool, oldest first. Repeats of an effect that did not run are left out.
+
+        Args:
+            tool: The tool, or its name.
+            **arguments: Values that the arguments of the call must have.
+        """
+        name = name_of(tool)
+        calls = (call for call in self.calls if call.name == name and call.status == "succeeded" and not call.is_repeat)
+        return [call.result for call in calls if all(call.arguments.get(key) == value for key, value in arguments.items())]
+
+    def latest(self, tool: object, /, **arguments: object) -> Any:
+        """Return the last of `results`, or None. This is what the agent saw; use `read` for the current state."""
+        return next(reversed(self.results(tool, **arguments)), None)
+
+
+@dataclass(slots=True)
+class GuardTrace(_BaseTrace):
+    """The `trace` argument of a rule. In a `def` rule, annotate it as `SyncGuardTrace`.
+
+    Attributes:
+        call: The proposed call, with its name and arguments.
+        calls: The earlier calls of the step, in order.
+        task: The run's task.
+        reader: Performs each `read`, and returns its result or an awaitable. The default calls the function.
+        history: The name and output of each earlier step, as in `VerifyInput`.
+    """
+
+    @overload
+    def read(self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def read(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]: ...
+    def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a function that changes nothing, and return its result. Await this in an async rule; in a `def` rule it blocks.
+
+        In a run the call is recorded, but never replayed: each check reads the current state. If the service is unavailable, the guarded
+        call waits and is then checked again.
+
+        Args:
+            fn: A sync or async function, or a framework's tool that wraps one.
+            *args: The positional arguments for `fn`.
+            **kwargs: The keyword arguments for `fn`.
+
+        Raises:
+            TypeError: `fn` has no Python function. The exceptions of `fn` propagate too.
+        """
+        function = function_of(fn)
+        if function is None:
+            raise TypeError(f"trace.read expects a function, got {fn!r:.100}.")
+        request = Read(name_of(fn) or "read", function, args, kwargs)
+        if not self._reads.is_async:
+            return self._read_blocking(request)
+        self._reads.unfinished += 1
+        return self._read(request)
+
+    async def _read(self, request: Read) -> Any:
+        try:
+            return await _resolved(self.reader(request))
+        except Exception as error:
+            self._reads.note_error(error)
+            raise
+        finally:
+            self._reads.unfinished -= 1
+
+    def _read_blocking(self, request: Read) -> Any:
+        try:
+            result = self.reader(request)
+            if not inspect.isawaitable(result):
+                return result
+            return user_threads.submit(asyncio.run, _resolved(result)).result()  # this thread may have an event loop of its own
+        except Exception as error:
+            self._reads.note_error(error)
+            raise
+
+
+async def _resolved(result: Any) -> Any:
+    return await result if inspect.isawaitable(result) else result
+
+
+if TYPE_CHECKING:
+
+    @dataclass(slots=True)
+    class SyncGuardTrace(_BaseTrace):
+        """The annotation for the `trace` of a `def` rule, in which `read` returns its value. At run time this is `GuardTrace`."""
+
+        @overload
+        def read(self, fn: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+        @overload
+        def read(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+        def read(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...
+
+else:
+    SyncGuardTrace = GuardTrace

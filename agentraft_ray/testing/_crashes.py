@@ -1,0 +1,112 @@
+"""Simulated crashes of the process that runs a pipeline."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Callable
+
+from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, Task
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.errors import InvalidConfig, StoreError
+
+__all__ = ["CrashingHost", "MakeCoordinator", "Reviewer", "run_answering"]
+
+MakeCoordinator = Callable[[InMemoryCheckpointStore], Coordinator]
+"""A function that builds the pipeline and returns `wrap(pipeline, store=store, ...)`."""
+
+Reviewer = Callable[[str], str]
+"""A function that returns a human's answer to the text of a question."""
+
+
+async def run_answering(coordinator: Coordinator, logs: RunLogs, task: Task, answer: Reviewer | None) -> RunResult:
+    """Run a task and answer its questions and those of its child runs, until it finishes or waits for something else."""
+    result = await coordinator.run(task)
+    while answer is not None and result.is_parked and (questions := await _open_questions(logs, task.id)):
+        for run_id, question_id, text in questions:
+            await coordinator.answer(run_id, answer(text), question=question_id)
+        result = await coordinator.resume(task.id)
+    return result
+
+
+async def _open_questions(logs: RunLogs, run_id: str) -> list[tuple[str, str, str]]:
+    state = await logs.fold(run_id)
+    if state.finished is not None:
+        return []
+    found = [(run_id, key.hex(), question.text) for asked in state.questions.values() for key, question in asked.items()]
+    for child in state.children:
+        found += await _open_questions(logs, child)
+    return found
+
+
+class CrashingHost:
+    """A stand-in for a process that runs one task, can crash at any moment, and is then restarted.
+
+    A crash copies the store, rejects further writes to the original and cancels the run. A new coordinator continues from the copy, so
+    neither objects in memory nor a graceful shutdown can help it.
+
+    Attributes:
+        before_append: Called before each write to a log. It may call `crash`, which loses the write.
+        after_append: Called after each write. It may call `crash`, which loses the acknowledgement.
+    """
+
+    def __init__(self, make_coordinator: MakeCoordinator) -> None:
+        self.before_append: Callable[[AppendEntry], None] = lambda entry: None
+        self.after_append: Callable[[AppendEntry], None] = lambda entry: None
+        self.store = _Store(self)
+        self._make_coordinator = make_coordinator
+        self._process: asyncio.Task[RunResult] | None = None
+
+    def crash(self) -> None:
+        """Lose everything that is not in the store."""
+        assert self._process is not None
+        survivor = _Store(self)
+        survivor.table = copy.deepcopy(self.store.table)
+        survivor.table.leases.clear()
+        self.store = survivor
+        self._process.cancel()
+
+    async def run(self, task: Task, answer: Reviewer | None) -> RunResult:
+        """Run a task through all crashes, and answer its questions."""
+        while True:
+            store = self.store
+            self._process = asyncio.create_task(self._run_once(store, task, answer))
+            try:
+                await asyncio.wait([self._process])
+            finally:
+                self._process.cancel()
+                await asyncio.gather(self._process, return_exceptions=True)
+            if store is self.store:
+                return self._process.result()
+
+    async def _run_once(self, store: _Store, task: Task, answer: Reviewer | None) -> RunResult:
+        async with self._make_coordinator(store) as coordinator:
+            if not isinstance(store.own_cipher, NoCipher):  # `wrap` sets the cipher of the store that it is given
+                raise InvalidConfig(
+                    "the coordinator must use the given store, unencrypted. Call wrap(..., store=store) without encryption_key."
+                )
+            return await run_answering(coordinator, RunLogs(store, NoCipher()), task, answer)
+
+
+class _Store(InMemoryCheckpointStore):
+    """The store as one life of the process sees it."""
+
+    def __init__(self, host: CrashingHost) -> None:
+        super().__init__()
+        self._host = host
+
+    async def append(self, entry: AppendEntry) -> Answer:
+        self._check_alive()
+        self._host.before_append(entry)
+        self._check_alive()
+        answer = await super().append(entry)
+        if answer.kind is AnswerKind.APPENDED:
+            self._host.after_append(entry)
+        self._check_alive()
+        return answer
+
+    def _check_alive(self) -> None:
+        if self._host.store is not self:
+            raise StoreError("the process has crashed (simulated)")

@@ -1,0 +1,263 @@
+"""Everything outside the agent: the model, the services behind its tools, the reviewer, the clock and the injected interruptions.
+
+The world lives in the test's process and survives crashes. Agents reach it over loopback, with one line of JSON in each direction.
+
+Every response contains a marker that depends on how often its request has been served, so an unneeded repeat changes all later requests.
+A later request that contains the marker proves that the step saw the response, which must therefore be in the journal. When a crash or a
+timeout strikes, responses without that proof were in flight. Only those may be requested again, and they get the same response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import difflib
+import hashlib
+import itertools
+import json
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from agentraft_ray.testing.adapter_conformance._specs import (
+    EFFECTS,
+    NEEDS_APPROVAL,
+    ONCE_PER_ARGUMENT,
+    AgentSpec,
+    Interruption,
+    PlannedCall,
+)
+
+__all__ = ["INJECTED_QUESTION", "ROOT_TASK", "TOOL_QUESTION", "Observations", "Point", "World"]
+
+ROOT_TASK = "task"
+INJECTED_QUESTION = "Continue with"
+TOOL_QUESTION = "Which label for"
+
+_MARKER = re.compile(r"mk[0-9a-f]{10}")
+_PADDING = "." * 2_500
+
+Point = tuple[str, int]
+"""A call: the key of its request, and the number of earlier calls with that key."""
+
+
+@dataclass
+class Observations:
+    """The observable behavior of one run."""
+
+    requests: dict[Point, Any] = field(default_factory=dict)
+    effects: Counter[str] = field(default_factory=Counter)
+    tokens: int = 0
+
+
+@dataclass
+class _Served:
+    point: Point
+    execution: int
+    tokens: int
+
+
+class World:
+    """The environment of one run.
+
+    Attributes:
+        trace: The calls served so far.
+        planned: The interruptions that have not fired yet.
+        fired: The number of interruptions, by kind and by type of call.
+        repeats: The number of in-flight calls that were served again.
+        repeated_tokens: The tokens of those calls, which may have been charged twice.
+        problems: Differences from the reference.
+        on_crash: Called with the process id of the step to crash it.
+        on_problem: Called after a problem was added.
+    """
+
+    def __init__(self, spec: AgentSpec, reference: Observations | None = None) -> None:
+        """Create the world of the bare run, or with that run's trace as `reference`, the world of the interrupted run."""
+        self.trace = Observations()
+        self.planned = dict(zip(sorted(reference.requests), itertools.cycle(spec.interruptions))) if reference else {}
+        self.fired: Counter[str] = Counter()
+        self.repeats = 0
+        self.repeated_tokens = 0
+        self.problems: list[str] = []
+        self.on_crash: Callable[[int], None] = lambda pid: None
+        self.on_problem: Callable[[], object] = lambda: None
+        self._spec = spec
+        self._reference = reference
+        self._scripts = {ROOT_TASK: spec.turns}
+        self._clock = 0
+        self._execution = 0  # Counts the starts of the step function.
+        self._pid = 0
+        self._ended: dict[int, Interruption] = {}
+        self._counts: Counter[str] = Counter()
+        self._unconfirmed: dict[str, _Served] = {}  # By marker.
+        self._in_flight: dict[Point, Interruption] = {}
+        self._questioned: set[Point] = set()
+        self._delegated_by: dict[str, str] = {}
+        self._decisions: dict[tuple[str, str], bool] = {}
+        self._effect_checks = 0
+        self._answers = 0
+
+    @contextlib.asynccontextmanager
+    async def serve(self) -> AsyncIterator[int]:
+        """Listen on loopback and yield the port."""
+        async with await asyncio.start_server(self._connection, "127.0.0.1", 0, limit=2**24) as server:
+            yield server.sockets[0].getsockname()[1]
+
+    def answer(self, question: str) -> str:
+        """Return the reviewer's answer to a question of the run."""
+        self._answers += 1
+        if question.startswith(INJECTED_QUESTION):
+            return "yes"
+        if question.startswith(TOOL_QUESTION):
+            self._counts[question] += 1
+            return f"label {self._counts[question]}"
+        if "happen" in question:  # An effect was in flight. The world takes it back, so that it can be repeated.
+            self._effect_checks += 1
+            return "no"
+        decisions = [granted for (tool, argument), granted in self._decisions.items() if tool in question and argument in question]
+        if len(decisions) != 1:
+            self._problem(f"an approval must show the tool's name and all its arguments, got {_short(question)!r}")
+        return "yes" if decisions == [True] else "no"
+
+    @property
+    def unexplained_restarts(self) -> int:
+        """The number of restarts of the step beyond one for each crash, timeout and question. A 429 must not cause any."""
+        return max(0, self._execution - 1 - len(self._ended) - self._answers)
+
+    async def _connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
+            message = json.loads(await reader.readuntil())
+            writer.write(json.dumps({**self._handle(message), "clock": self._clock}).encode() + b"\n")
+
+    def _handle(self, message: dict[str, Any]) -> dict[str, Any]:
+        if message["type"] == "start":
+            self._execution, self._pid = self._execution + 1, message["pid"]
+            return {"execution": self._execution}
+        if message["type"] == "question":
+            return {"value": self.answer(message["text"])}
+        ended = self._ended.get(message["execution"])
+        if ended == "crash" or (ended and message.get("tool") not in EFFECTS):  # An effect may finish after a timeout.
+            return {"ended": ended}
+        self._confirm(message)
+        point = self._point(message)
+        self._compare(point, message["body"])
+        kind = self._interruption(point, message)
+        if kind in ("429", "question"):
+            return {"interruption": kind, "point": point}
+        response = {"value": self._serve(point, message)} if kind is None or message.get("tool") in EFFECTS else {}
+        if kind is not None:
+            self._end_execution(kind)
+        return {"interruption": kind, **response}
+
+    def _confirm(self, message: dict[str, Any]) -> None:
+        markers = _MARKER.findall(json.dumps(message))
+        if message["type"] == "model":
+            markers.append(self._delegated_by.get(_position(message["body"])[0], ""))
+        for marker in markers:
+            if served := self._unconfirmed.pop(marker, None):
+                self._in_flight.pop(served.point, None)
+
+    def _point(self, message: dict[str, Any]) -> Point:
+        if message["type"] == "model":
+            key = "model {} turn {}".format(*_position(message["body"]))
+        else:
+            tool = message["tool"]
+            key = f"tool {tool} {_short(message['body']['input']) if tool in ONCE_PER_ARGUMENT else message['call_id']}"
+        last = key, self._counts[key] - 1
+        is_idempotent = self._reference is None and message.get("tool") in ONCE_PER_ARGUMENT  # A step gets this from its journal.
+        return last if last in self._in_flight or (is_idempotent and self._counts[key]) else (key, self._counts[key])
+
+    def _compare(self, point: Point, body: Any) -> None:
+        if self._reference is None:
+            return
+        if point not in self._reference.requests:
+            self._problem(f"{'repeated' if point[1] else 'unexpected'} call: {point[0]}")
+        elif body != self._reference.requests[point]:
+            bare, step = (_short(json.dumps(one, indent=1, sort_keys=True)).splitlines() for one in (self._reference.requests[point], body))
+            self._problem("\n".join([f"different request: {point[0]}", *difflib.unified_diff(bare, step, "bare", "step", lineterm="")]))
+
+    def _interruption(self, point: Point, message: dict[str, Any]) -> Interruption | None:
+        kind = self.planned.pop(point, None)
+        target = "model call" if message["type"] == "model" else "effect" if message["tool"] in EFFECTS else "tool call"
+        if message["execution"] in self._ended:
+            self.fired["effect started during a timeout"] += kind is not None
+            return None
+        if kind is not None:
+            self.fired[f"{kind} at {target}"] += 1
+        if kind == "question":
+            self._questioned.add(point)
+        return "question" if point in self._questioned and not message.get("answered") else kind
+
+    def _end_execution(self, kind: Interruption) -> None:
+        self._ended[self._execution] = kind
+        self._in_flight |= {served.point: kind for served in self._unconfirmed.values() if served.execution == self._execution}
+        if kind == "crash":
+            self.on_crash(self._pid)
+
+    def _serve(self, point: Point, message: dict[str, Any]) -> Any:
+        marker = "mk" + hashlib.sha256(repr((self._spec.seed, point)).encode()).hexdigest()[:10]
+        tokens = 100 + int(marker[2:4], 16) if message["type"] == "model" else 0
+        is_effect = message.get("tool") in EFFECTS
+        if point not in self.trace.requests:
+            self._counts[point[0]] += 1
+            self.trace.requests[point] = message["body"]
+            self.trace.tokens += tokens
+            self.trace.effects.update([point[0]] * is_effect)
+        elif point in self._in_flight:
+            self._repeat(point, tokens, is_effect=is_effect)
+        self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
+        return self._completion(message["body"], marker, tokens) if message["type"] == "model" else f"{message['tool']} {marker}"
+
+    def _repeat(self, point: Point, tokens: int, *, is_effect: bool) -> None:
+        cause = self._in_flight.pop(point)
+        self.repeats += 1
+        self.repeated_tokens += tokens
+        self._effect_checks -= is_effect
+        if is_effect and cause == "timeout":
+            self._problem(f"effect abandoned at a timeout: {point[0]}")
+        elif self._effect_checks < 0:
+            self._problem(f"effect repeated without asking whether it happened: {point[0]}")
+
+    def _completion(self, body: dict[str, Any], marker: str, tokens: int) -> dict[str, Any]:
+        task, turn = _position(body)
+        self._clock += task == ROOT_TASK
+        script = self._scripts.get(task, ())
+        message: dict[str, Any] = {"role": "assistant", "content": f"Answer {marker}"}
+        if turn < len(script):
+            calls = [self._tool_call(task, call, marker, index) for index, call in enumerate(script[turn])]
+            message = {"role": "assistant", "content": None, "tool_calls": calls}
+        return {
+            "id": f"chatcmpl-{marker}",
+            "object": "chat.completion",
+            "created": 1_760_000_000,
+            "model": body["model"],
+            "choices": [{"index": 0, "message": message, "finish_reason": "tool_calls" if turn < len(script) else "stop"}],
+            "usage": {"prompt_tokens": tokens - 20, "completion_tokens": 20, "total_tokens": tokens},
+        }
+
+    def _tool_call(self, task: str, call: PlannedCall, marker: str, index: int) -> dict[str, Any]:
+        argument = f"{_PADDING * self._spec.long_arguments}({task} item {call.item})"
+        if call.tool == "delegate":
+            argument = f"{task}-{call.item}"
+            self._scripts[argument], self._delegated_by[argument] = call.turns, marker
+        elif call.tool in NEEDS_APPROVAL:
+            self._decisions[call.tool, argument] = call.granted
+        function = {"name": self._spec.tool_name(call), "arguments": json.dumps({"input": argument})}
+        return {"id": f"call_{marker}_{index}", "type": "function", "function": function}
+
+    def _problem(self, text: str) -> None:
+        self.problems.append(text)
+        self.on_problem()
+
+
+def _position(body: dict[str, Any]) -> tuple[str, int]:
+    """Return the task of a conversation and the number of turns that the model has taken in it."""
+    content = next(message["content"] for message in body["messages"] if message["role"] == "user")
+    task = content if isinstance(content, str) else content[0]["text"]
+    return task, len({call["id"].rpartition("_")[0] for message in body["messages"] for call in message.get("tool_calls") or ()})
+
+
+def _short(text: str) -> str:
+    return re.sub(r"\.{100,}", "...", text)

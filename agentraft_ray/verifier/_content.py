@@ -1,0 +1,229 @@
+"""The contents of an output of any type: its leaves with their places, its text, and long text in pieces. Pure functions."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+import unicodedata
+from collections.abc import Iterator, Mapping, Set
+from typing import Any
+
+import msgspec
+
+from agentraft_ray._values.instances import json_like
+
+__all__ = ["composed", "data_of", "fields_of", "leaves", "normalised", "pieces", "plain", "render", "strict_json", "structured", "windows"]
+
+_QUOTES = str.maketrans({"“": '"', "”": '"', "„": '"', "«": '"', "»": '"', "‘": "'", "’": "'", "‚": "'", "‐": "-", "‑": "-"})
+_HYPHENS = str.maketrans("‐‑", "--")
+
+
+def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
+    """(place, leaf) of everything in `value`, in order; places read ``a.b[0]``, "" is the value itself.
+
+    With `keys` the keys of mappings come too, at the place of what they name. Any depth; what contains itself is entered once.
+    """
+    open_ids: set[int] = set()
+    stack: list[tuple[str, Any, bool]] = [("", value, False)]
+    while stack:
+        place, item, leaving = stack.pop()
+        if leaving:
+            open_ids.discard(item)
+            continue
+        children = _children(place, item)
+        if children is None:
+            yield place, item
+            continue
+        if id(item) in open_ids:
+            continue
+        open_ids.add(id(item))
+        if keys:
+            yield from ((child_place, key) for child_place, key, _ in children if key is not None)
+        stack.append(("", id(item), True))
+        stack.extend((child_place, child, False) for child_place, _, child in reversed(children))
+
+
+def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
+    """(place, key or None, child) of a container, None for a leaf."""
+    if item is None or isinstance(item, (str, bytes, bool, int, float)):
+        return None
+    fields = fields_of(item)
+    if fields is not None:
+        return [(f"{place}.{key}" if place else str(key), key, child) for key, child in fields.items()]
+    if isinstance(item, (list, tuple, Set)):
+        items = json_like(item) if isinstance(item, Set) else item
+        return [(f"{place}[{position}]", None, child) for position, child in enumerate(items)]
+    return None
+
+
+def fields_of(item: Any) -> Mapping[Any, Any] | None:
+    """The contents of a mapping, or the fields of a model of any kind by name; None for anything else."""
+    fields = _fields(item)
+    if fields is not None:
+        return fields
+    # Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are bound to what `render` prints.
+    if isinstance(item, tuple):
+        names = getattr(type(item), "_fields", ())
+    else:
+        names = tuple(one.name for one in getattr(type(item), "__attrs_attrs__", ()))
+    return {name: getattr(item, name, None) for name in names} if names else None
+
+
+def _fields(item: Any) -> Mapping[Any, Any] | None:
+    if isinstance(item, Mapping):
+        return item
+    if isinstance(item, msgspec.Struct):
+        return msgspec.structs.asdict(item)
+    if dataclasses.is_dataclass(item) and not isinstance(item, type):
+        return {field.name: getattr(item, field.name, None) for field in dataclasses.fields(item)}
+    # Pydantic models, without importing pydantic.
+    if hasattr(type(item), "model_fields") and isinstance(getattr(item, "__dict__", None), dict):
+        return {**vars(item), **(getattr(item, "__pydantic_extra__", None) or {})}
+    return None
+
+
+def plain(value: Any) -> Any:
+    """`value` as JSON-like data: dataclasses, structs and models become dicts, tuples and sets become lists.
+
+    Raises TypeError for what is not data, ValueError for a number that is not finite or a value that contains itself or is nested
+    too deeply.
+    """
+    try:
+        return json.loads(json.dumps(value, default=_plain_node, allow_nan=False))
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def _plain_node(item: Any) -> Any:
+    fields = _fields(item)
+    if fields is not None:
+        return dict(fields)
+    return json_like(item)
+
+
+def render(value: Any) -> str:
+    """The whole of `value` as text for a reader; nothing is left out. Text stays as it is, data becomes indented JSON."""
+    if isinstance(value, str):
+        text = value
+    elif isinstance(value, (bytes, bytearray)):
+        text = bytes(value).decode("utf-8", "backslashreplace")
+    else:
+        text = _render_data(value)
+    # A lone surrogate cannot be encoded as UTF-8.
+    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
+
+
+def _render_data(value: Any) -> str:
+    try:
+        return json.dumps(value, default=_render_node, ensure_ascii=False, indent=1)
+    except (TypeError, ValueError, RecursionError):
+        return "\n".join(f"{place or 'value'}: {_text_of(leaf)}" for place, leaf in leaves(value))
+
+
+def _render_node(item: Any) -> Any:
+    fields = _fields(item)
+    if fields is not None:
+        return dict(fields)
+    return json_like(item) if isinstance(item, Set) else _text_of(item)
+
+
+def _text_of(leaf: Any) -> str:
+    if isinstance(leaf, str) or leaf is None or isinstance(leaf, (bool, int, float, bytes)):
+        return leaf if isinstance(leaf, str) else repr(leaf)
+    try:
+        return str(json_like(leaf))
+    except (TypeError, ValueError):
+        return repr(leaf)
+
+
+def normalised(text: str) -> str:
+    """`text` as it is compared: NFKC, one kind of quote and hyphen, single spaces, case folded."""
+    if not text.isascii():
+        text = unicodedata.normalize("NFKC", text.translate(_QUOTES)).translate(_QUOTES)
+    return " ".join(text.split()).casefold()
+
+
+def composed(text: str) -> str:
+    """`text` with one character for each accented letter, and one kind of hyphen; line by line the same."""
+    return text if text.isascii() else unicodedata.normalize("NFC", text).translate(_HYPHENS)
+
+
+def strict_json(text: str, *, control_characters: bool = False) -> Any:
+    """The value of a JSON text. Raises ValueError for anything else, also for NaN, infinities, a key twice, or absurd depth."""
+    try:
+        return json.loads(
+            text, strict=not control_characters, parse_constant=_refuse_constant, parse_float=_finite, object_pairs_hook=_unique_keys
+        )
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def data_of(text: str) -> Any:
+    """The value of a text that is JSON but for what changes nothing: a code fence, line breaks in its texts. Raises ValueError."""
+    text = text.strip()
+    if text.startswith("```") and text.endswith("```") and "\n" in text:
+        text = text[text.index("\n") : -3]
+    return strict_json(text, control_characters=True)
+
+
+def structured(output: Any) -> Any:
+    """`output`, or the object or list that it spells out where it is the JSON text of one."""
+    if isinstance(output, str) and output.lstrip()[:1] in ("{", "[", "`"):
+        try:
+            data = data_of(output)
+        except ValueError:
+            return output
+        return data if isinstance(data, (dict, list)) else output
+    return output
+
+
+def _refuse_constant(name: str) -> Any:
+    raise ValueError(f"{name} is not JSON")
+
+
+def _finite(digits: str) -> float:
+    value = float(digits)
+    if not math.isfinite(value):
+        raise ValueError(f"{digits} is too large for a number")
+    return value
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        raise ValueError("an object has the same key twice")
+    return found
+
+
+_BREAKS = ("\n\n", "\n", " ")
+_PIECE_CHARS = 20_000  # a regular expression reads so much in milliseconds, and lets no other thread run meanwhile
+
+
+def windows(text: str, size: int, overlap: int) -> Iterator[str]:
+    """Pieces of at most `size` characters that cover `text`; each repeats up to `overlap` characters of the one before.
+
+    Cut at a paragraph, line or word if there is one in the last quarter. Requires ``0 <= overlap < size // 2``.
+    """
+    start = 0
+    while len(text) - start > size:
+        end = _cut(text, start + size - size // 4, start + size)
+        yield text[start:end]
+        start = end - overlap
+    yield text[start:]
+
+
+def pieces(text: str) -> Iterator[tuple[int, str]]:
+    """(where it starts, piece) of all of `text`, for a search in a thread beside an event loop."""
+    start = 0
+    for piece in windows(text, _PIECE_CHARS, 0):
+        yield start, piece
+        start += len(piece)
+
+
+def _cut(text: str, earliest: int, latest: int) -> int:
+    for mark in _BREAKS:
+        at = text.rfind(mark, earliest, latest)
+        if at >= 0:
+            return at + len(mark)
+    return latest

@@ -1,0 +1,111 @@
+"""Quotes the offending value of a rejection for hints, errors and evidence: bounded, escaped, and never a credential.
+
+An evidence line that names a value ends with that value as JSON, for example ``number at line 2: "9,876"``. A shortened value is
+followed by ``...``, so the string is always a literal part of the output. `offending_values` reads the values back.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Container, Iterable
+from typing import Any
+
+from agentraft_ray._tracebacks import without_secrets
+from agentraft_ray.verifier._content import leaves, render
+from agentraft_ray.verifier._untrusted_text import written_out
+
+__all__ = ["MASK", "MAX_QUOTED_CHARS", "escaped", "evidence_line", "listing", "offending_values", "quoted", "quoted_leaves"]
+
+MAX_QUOTED_CHARS = 80
+MASK = "[secret]"
+
+_MAX_LISTED = 5
+_CONTEXT_CHARS = 300
+_EVIDENCE = re.compile(r': (?:("(?:[^"\\\n]|\\.)*+")(?:\.\.\.)?|(-?\d[\d.e+-]*|true|false))\Z')
+_SECRET_NAME = r"(?:pass(?:word|wd|phrase|code)|secret|(?:api|access|private|secret)[ _-]?key|token|credentials?|\bpin|\bcvv)"
+_SECRET_FIELD = re.compile(rf"{_SECRET_NAME}(?:\[\d+\])*\Z", re.IGNORECASE)
+_SECRET = re.compile(
+    r"\b(?:[sr]k[-_]|gh[opsur]_|github_pat_|glpat-|xox[a-z]-|hf_|AIza|AKIA|ASIA|eyJ)[\w.+/=-]{12,}"  # well-known prefixes
+    r"|(?<![\w+/])(?=[\w+/]*[a-z])(?=[\w+/]*[A-Z])(?=[\w+/]*\d)[A-Za-z\d+/]{24,}"  # a long random token
+    r"|\b[\da-f]{32,}\b"
+    r"|(?<=://)[^\s/@]+(?=@)"
+    rf"|(?i:\b(?:Bearer|Basic) +(?=[\w.~+/=-]*\d)|{_SECRET_NAME}[\"'*]{{0,2}}(?: ?[:=]| is:?) *[\"'*`]{{0,2}} ?)(?P<value>[^\s\"']+)"
+)
+
+
+def quoted(value: Any, *, place: str = "", text: str = "", start: int = 0, max_chars: int = MAX_QUOTED_CHARS) -> str:
+    """Return `value` as a bounded JSON string, or `MASK` if it looks like a credential.
+
+    Args:
+        value: The offending value. A number or boolean gets no quotation marks, and other data is quoted as its JSON.
+        place: The field that holds the value. Values of fields such as ``password`` are masked.
+        text: The text that contains the value, which shows whether the value is part of a credential.
+        start: The position of the value in `text`.
+        max_chars: The number of characters to keep.
+
+    >>> print(quoted('a "b"'), quoted("abcdef", max_chars=3), quoted("hunter2", place="user.password"))
+    "a \\"b\\"" "abc"... [secret]
+    """
+    whole = value if isinstance(value, str) else " ".join(render(value).split())
+    if _SECRET_FIELD.search(place) or _is_within_secret(text or whole, start):
+        return MASK
+    if isinstance(value, (int, float)) and len(whole) <= max_chars:
+        return whole
+    shown = _SECRET.sub(_masked, without_secrets(whole[: max_chars + _CONTEXT_CHARS]))
+    return f'"{_escaped(shown[:max_chars])}"' + "..." * (len(shown) > max_chars)
+
+
+def quoted_leaves(value: Any, places: Container[str]) -> dict[str, str]:
+    """Return the quoted scalar at each of these places in `value`. A place that holds None or a container is left out."""
+    return {place: quoted(leaf, place=place) for place, leaf in leaves(value) if place in places and leaf is not None}
+
+
+def escaped(place: str) -> str:
+    """Return the path of a field bounded and escaped, because its keys come from the output."""
+    return _escaped(_SECRET.sub(_masked, place[: 2 * MAX_QUOTED_CHARS])[:MAX_QUOTED_CHARS])
+
+
+def evidence_line(what: str, quoted_value: str) -> str:
+    """Return a line of evidence from which `offending_values` reads the value."""
+    return f"{what}: {quoted_value}"
+
+
+def offending_values(evidence: Iterable[str]) -> list[str]:
+    """Return the parts of the output that the evidence of a verdict names, for example to highlight them.
+
+    >>> offending_values(['number at line 2: "9,876"', "window 1 of 2"])
+    ['9,876']
+    """
+    values = []
+    for line in evidence:
+        if found := _EVIDENCE.search(line):
+            try:
+                values.append(found[2] or json.loads(found[1]))
+            except ValueError:  # a custom verifier may write any evidence
+                continue
+    return list(dict.fromkeys(filter(None, values)))
+
+
+def listing(items: Iterable[str]) -> str:
+    """Join the first few distinct items, and count the others."""
+    distinct = list(dict.fromkeys(items))
+    more = len(distinct) - _MAX_LISTED
+    return ", ".join(distinct[:_MAX_LISTED]) + f" and {more} more" * (more > 0)
+
+
+def _is_within_secret(text: str, start: int) -> bool:
+    first = max(0, start - _CONTEXT_CHARS)
+    for found in _SECRET.finditer(text[first : start + 2 * _CONTEXT_CHARS]):
+        begin, end = found.span("value") if found["value"] else found.span()
+        if begin <= start - first < end:
+            return True
+    return False
+
+
+def _masked(found: re.Match[str]) -> str:
+    return found[0].removesuffix(found["value"]) + MASK if found["value"] else MASK
+
+
+def _escaped(text: str) -> str:
+    return written_out(json.dumps(text, ensure_ascii=False)[1:-1], lambda char, times: json.dumps(char)[1:-1] * times)

@@ -1,0 +1,118 @@
+"""Selects the parts of a step's trace that count as sources. A value does not become a source because a model wrote it somewhere."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+from agentraft_ray._tracebacks import without_verdicts
+from agentraft_ray.taxonomy import REJECTION_NOTICE
+from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._content import leaves, structured
+
+__all__ = ["UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in", "without_hints"]
+
+UNSUPPORTED = "Not in the sources:"
+UNKNOWN_NAMES = "Check these names:"
+
+# A retry receives a hint as a message, from an adapter or within a prompt of its own. The values that it quotes must not become sources.
+_HINT = re.compile(
+    rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
+    rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|Check this against what was given:|Recomputing gives|The output does not have the required).*",
+    re.IGNORECASE,
+)
+_NUMBER = re.compile(r"(?<![^\W_])\d+(?:,\d{3})*(?:\.\d+)?(?![^\W_])")
+_MAX_ECHO_CHARS = 300  # a result with more content of its own confirms the values that it shares with the arguments
+_MAX_PROSE_WORDS = 12  # a longer argument of an effect is text that a model composed, such as the body of an email
+_MAX_DEPTH = 32
+_GAP = "\N{HORIZONTAL ELLIPSIS}"
+
+
+def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
+    """Yield ``(label, value)`` for each source in a trace, in order.
+
+    Sources are the system and user messages of an agent, tool results, tool errors, human answers, and the arguments of effects that took
+    place. After the first model call, anything that only repeats the model's text is removed from them.
+    """
+    generated: list[Any] = []
+    for call in calls:
+        for role, text in messages_of(call):
+            yield role, _without(without_hints(text), _texts_in(generated))
+        if call.kind == "model" or call.is_generated:
+            generated.append(call.result)
+            continue
+        if call.is_source:
+            outcome = call.result
+            if isinstance(outcome, str) and outcome.startswith(("{'", "['")):  # a Python repr, in which "\\n" hides the start of a word
+                outcome = outcome.replace("\\n", "\n")
+        elif call.error and call.status in ("failed", "blocked", "refused"):
+            outcome = without_hints(without_verdicts(call.error))
+        else:
+            continue
+        if call.kind == "effect" and call.is_source:
+            yield f"{call.name} was called with", [leaf for _, leaf in leaves(call.arguments) if not _is_prose(leaf)]
+        if generated and call.kind != "question":
+            outcome = _without_echo(structured(outcome), call.arguments)
+        yield call.name if call.is_source else f"{call.name} {call.status}", outcome
+
+
+def messages_of(call: TracedCall) -> Iterator[tuple[str, str]]:
+    """Yield ``(role, text)`` for each system and user message that a model call added to the conversation."""
+    messages = call.arguments.get("messages") if call.kind == "model" else None
+    for message in messages if isinstance(messages, (list, tuple)) else ():
+        if isinstance(message, Mapping) and message.get("role") in ("system", "user") and isinstance(message.get("content"), str):
+            yield message["role"], message["content"]
+
+
+def without_hints(text: str) -> str:
+    """Return `text` without the hints about earlier attempts, which quote rejected values."""
+    return _HINT.sub(_GAP, text)
+
+
+def _is_prose(leaf: Any) -> bool:
+    return isinstance(leaf, str) and len(leaf.split(None, _MAX_PROSE_WORDS)) > _MAX_PROSE_WORDS
+
+
+def _texts_in(values: Iterable[Any]) -> list[str]:
+    """Return the texts and numbers in `values`, including those in JSON text, longest first."""
+    found = (inner for value in values for _, leaf in leaves(value) for _, inner in leaves(structured(leaf)))
+    return sorted({str(leaf).strip() for leaf in found if leaf is not None and not isinstance(leaf, bool)} - {""}, key=len, reverse=True)
+
+
+def _without(text: str, parts: Iterable[str]) -> str:
+    for part in parts:
+        if part in text:
+            text = re.sub(rf"(?<![^\W_])(?<!\d[.,]){re.escape(part)}(?![^\W_]|[.,]\d)", _GAP, text)
+    return text
+
+
+def _without_echo(result: Any, arguments: Mapping[str, Any]) -> Any:
+    """Return `result` without the values that it only repeats from `arguments`."""
+    parts = _texts_in([arguments])
+    numbers = {_number(found[0]) for part in parts for found in _NUMBER.finditer(part)}
+
+    def stripped(value: Any, depth: int = 0) -> Any:
+        if isinstance(value, Mapping) and depth < _MAX_DEPTH:
+            return {stripped(key): stripped(item, depth + 1) for key, item in value.items()}
+        if isinstance(value, (list, tuple)) and depth < _MAX_DEPTH:
+            return [stripped(item, depth + 1) for item in value]
+        if isinstance(value, str):
+            return _NUMBER.sub(lambda found: _GAP if _number(found[0]) in numbers else found[0], _without(value, parts))
+        is_number = isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)
+        return None if is_number and abs(Decimal(str(value))) in numbers else value
+
+    if _size(result) - _size(arguments) <= _MAX_ECHO_CHARS:
+        return stripped(result)
+    if isinstance(result, Mapping):
+        return {key: value for key, value in result.items() if key not in arguments or value != arguments[key]}
+    return result
+
+
+def _number(digits: str) -> Decimal:
+    return Decimal(digits.replace(",", ""))
+
+
+def _size(value: Any) -> int:
+    return sum(len(str(leaf)) for _, leaf in leaves(value))

@@ -1,0 +1,114 @@
+"""Writes the trace of a step as bounded text for a judging model. Effects and failures are never left out without being counted."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._content import render
+from agentraft_ray.verifier._trace_sources import messages_of
+from agentraft_ray.verifier._untrusted_text import visible
+
+__all__ = ["TraceText", "trace_text"]
+
+_MIN_VALUE_CHARS = 120
+_MAX_NAME_CHARS = 80
+_MAX_COUNTED_NAMES = 10
+
+
+class TraceText(NamedTuple):
+    """The `visible` text of a trace, and a description of the parts that did not fit ("" if all did)."""
+
+    text: str
+    left_out: str
+
+
+class _Entry(NamedTuple):
+    title: str
+    values: list[tuple[str, str]]
+
+    def size(self, max_value_chars: int) -> int:
+        return len(self.title) + 1 + sum(len(label) + 5 + min(len(text), max_value_chars + 30) for label, text in self.values)
+
+    def text(self, max_value_chars: int) -> str:
+        return "\n".join([self.title, *(f"  {label}: {_shortened(text, max_value_chars)}" for label, text in self.values)])
+
+
+def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
+    """Return the calls as a numbered list of about `max_chars` characters at most.
+
+    Long values are shortened first. If that is not enough, calls are left out, effects and failures last, and a final line counts them.
+    Each value is JSON on a single line, so that a tool result cannot imitate another call.
+    """
+    entries: dict[int, _Entry] = {}
+    room = max_chars
+    for index in sorted(range(len(calls)), key=lambda index: _priority(calls[index], index), reverse=True):
+        entry = _entry(index + 1, calls[index])
+        room -= entry.size(_MIN_VALUE_CHARS)
+        if room < 0:
+            break
+        entries[index] = entry
+    limit = _largest_limit(list(entries.values()), max_chars)
+    omitted = [call for index, call in enumerate(calls) if index not in entries]
+    lines = [entries[index].text(limit) for index in sorted(entries)] + ([_summary(omitted)] if omitted else [])
+    cut = sum(max(0, len(text) - limit) for entry in entries.values() for _, text in entry.values)
+    left_out = [f"{len(omitted)} calls"] * bool(omitted) + [f"{cut} characters of calls"] * bool(cut)
+    return TraceText(visible("\n".join(lines)), " and ".join(left_out))
+
+
+def _priority(call: TracedCall, index: int) -> tuple[bool, bool, bool, int]:
+    is_effect, has_failed = call.kind == "effect", call.status != "succeeded"
+    return is_effect and has_failed, is_effect or has_failed, index == 0, index  # an agent's first call has its instructions
+
+
+def _entry(number: int, call: TracedCall) -> _Entry:
+    status = "not run again, because it repeats an earlier effect" if call.is_repeat else call.status
+    title = f"{number}. {call.kind} {_name(call)}: {status}" + " (inside another call)" * (call.depth > 0)
+    values: list[tuple[str, Any]] = list(messages_of(call))
+    if not values and any(call.arguments.values() if call.kind == "model" else call.arguments):
+        values.append(("arguments", call.arguments))
+    result = call.result
+    if call.kind == "model" and isinstance(result, dict) and "tool_calls" in result:  # its tool calls are entries of their own
+        result = result.get("content") or None
+    if result is not None:
+        values.append(("text by a model" if call.kind == "model" or call.is_generated else "result", result))
+    if call.error:
+        values.append(("error", call.error))
+    return _Entry(title, [(label, _one_line(value)) for label, value in values])
+
+
+def _name(call: TracedCall) -> str:
+    return json.dumps(call.name[:_MAX_NAME_CHARS], ensure_ascii=False)
+
+
+def _one_line(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False) if isinstance(value, str) else " ".join(map(str.strip, render(value).split("\n")))
+    return " ".join(render(text).splitlines())  # JSON does not escape all Unicode line breaks
+
+
+def _largest_limit(entries: list[_Entry], max_chars: int) -> int:
+    low, high = _MIN_VALUE_CHARS, max(max_chars, _MIN_VALUE_CHARS)
+    while low < high:
+        middle = (low + high + 1) // 2
+        low, high = (middle, high) if sum(entry.size(middle) for entry in entries) <= max_chars else (low, middle - 1)
+    return low
+
+
+def _shortened(text: str, max_chars: int) -> str:
+    if len(text) <= max_chars:
+        return text
+    tail = max_chars // 4  # an error message often ends with its cause
+    return f"{text[: max_chars - tail]} [{len(text) - max_chars} characters left out] {text[-tail:]}"
+
+
+def _summary(omitted: list[TracedCall]) -> str:
+    important = [call for call in omitted if call.kind == "effect" or call.status != "succeeded"]
+    counts = Counter(f"{call.kind} {_name(call)} {call.status}" for call in important)
+    if len(counts) > _MAX_COUNTED_NAMES:
+        counts = Counter(f"{call.kind} {call.status}" for call in important)
+    if len(omitted) > len(important):
+        counts["other successful calls"] = len(omitted) - len(important)
+    return "Not listed: " + "; ".join(f"{count} x {what}" for what, count in counts.items())

@@ -1,0 +1,546 @@
+"""A program's client of a deployment: it submits tasks in batches, gets notifications, and submits again when a coordinator dies.
+
+Everything here runs on one event loop. Submissions are idempotent, so that after a loss all that is unfinished is simply submitted
+again: what has finished meanwhile is answered from its log. Coordinators push notifications over a channel; when that channel
+breaks, notifications may have been lost, and the same recovery applies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import msgspec
+import uvloop
+
+from agentraft_ray._identity import check_run_id
+from agentraft_ray._protocol.records import decode_record
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
+from agentraft_ray._runtime.event_loop import EventLoopThread
+from agentraft_ray._runtime.observers import EventHook, EventSequencer
+from agentraft_ray._runtime.outputs import PastType, RunOutputs, types_in_log
+from agentraft_ray._runtime.run_log import RunLogs, task_record
+from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray.actors.checkpoint_store import ClusterStore
+from agentraft_ray.actors.coordinator import CoordinatorSettings
+from agentraft_ray.actors.rpc import names
+from agentraft_ray.actors.rpc.messages import (
+    COORDINATOR_FULL,
+    UNKNOWN_DEFINITION,
+    EventNotification,
+    Failed,
+    Loaded,
+    Notification,
+    Outcome,
+    RunSubmission,
+    StepsOnDemand,
+    SubmissionAccepted,
+    SubscriptionStarted,
+    decode,
+    encode,
+    result_of,
+)
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.client._subscriptions import undecided
+from agentraft_ray.cluster import _ray_session as ray_session
+from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, error_result, steps_of
+from agentraft_ray.telemetry._tracing import current_trace
+
+__all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+_BATCH_MAX = 500
+_ACKNOWLEDGEMENT = b""
+_NOTIFICATIONS = list[Notification]
+_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8)
+_LOST_S_MAX = 120.0  # a coordinator that is gone for longer than this is not coming back
+CLOSED = "the cluster was closed in this program; continue with resume_all, or the same tasks, on another one over the same store"
+
+
+@dataclass(eq=False)
+class Subscription:
+    """A run that this program follows. `ended` becomes its outcome; `waiting` is called whenever it is parked.
+
+    `definition` = what its pipeline was loaded from, for a coordinator that does not know it. `on_event` and `on_attached` get the
+    notifications about its events. `is_submitted` = its notifications come on the current channel. `is_unknown` = the
+    coordinator has asked for the definition, also where the run exists. `is_attached` = the coordinator sends this program the events of
+    the run: it will repeat any earlier notification of its end.
+    """
+
+    submission: RunSubmission
+    ended: asyncio.Future[Outcome]
+    definition: bytes = b""
+    on_waiting: Callable[[Outcome], None] | None = None
+    on_event: Callable[[EventNotification], None] | None = None
+    on_attached: Callable[[SubscriptionStarted], None] | None = None
+    accepted: asyncio.Future[SubmissionAccepted] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+    is_submitted: bool = False
+    is_unknown: bool = False
+    is_attached: bool = False
+
+    def hears(self, notification: Notification) -> bool:
+        """Whether a notification is for this one: subscribers to events get no event, end or pause before they are attached."""
+        return self.is_attached or not self.submission.listening or not isinstance(notification, Outcome | EventNotification)
+
+
+class CoordinatorClient:
+    """One coordinator, as seen from a program.
+
+    `pauses_s` = between calls to a lost coordinator, the last one repeats; after `max_lost_s` it is given up.
+    """
+
+    def __init__(
+        self,
+        client: str,
+        peer: Peer,
+        *,
+        pauses_s: Sequence[float] = _PAUSES_S,
+        max_lost_s: float = _LOST_S_MAX,
+    ) -> None:
+        self._client = client
+        self._peer = peer
+        self._pauses_s = pauses_s
+        self._max_lost_s = max_lost_s
+        self._subscriptions: dict[str, list[Subscription]] = {}
+        self._queue: list[Subscription] = []
+        self._registered: set[bytes] = set()
+        self._channel: Channel | None = None
+        self._flusher: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    # --- what a cluster does ---------------------------------------------------------------------------------------------------
+
+    def follow(self, subscription: Subscription) -> None:
+        """Submit a task and follow its run, or follow one that exists. Fails at once if the client is closed."""
+        if self._is_closed:
+            self._fail(subscription, StoreUnavailable(CLOSED))
+            return
+        others = self._subscriptions.setdefault(subscription.submission.run_id, [])
+        if subscription in others:
+            return
+        others.append(subscription)
+        self._send(subscription)
+
+    def forget(self, subscription: Subscription) -> None:
+        """This caller no longer waits for its run; the run continues."""
+        run_id = subscription.submission.run_id
+        left = [one for one in self._subscriptions.get(run_id, ()) if one is not subscription]
+        if left:
+            self._subscriptions[run_id] = left
+        else:
+            self._subscriptions.pop(run_id, None)
+
+    async def call(self, method: str, *args: Any) -> Any:
+        """Call the coordinator; one that is being restarted is waited for. Only for calls that may be made twice. Raises
+        StoreUnavailable."""
+        return await self._with_retries(lambda: self._peer.call(method, *args))
+
+    async def register(self, identity: bytes, definition: bytes) -> Loaded:
+        """Load a definition on the coordinator and its workers, and check that they agree on it."""
+        loaded: Loaded = decode(await self.call("register", definition), Loaded)
+        if loaded.error:
+            return loaded
+        if loaded.identity != identity:
+            why = "the cluster imports another pipeline under that name than this program has; its files differ"
+            return Loaded(loaded.identity, "FingerprintMismatch", why)
+        self._registered.add(identity)
+        return loaded
+
+    async def close(self) -> None:
+        """Stop listening; the runs continue. The futures of all that is still followed fail with StoreUnavailable."""
+        self._is_closed = True
+        if self._channel is not None:
+            self._channel.close()
+        if self._flusher is not None:
+            self._flusher.cancel()
+            await asyncio.gather(self._flusher, return_exceptions=True)
+        for subscription in self._everyone():
+            self._fail(subscription, StoreUnavailable(CLOSED))
+
+    # --- going out -------------------------------------------------------------------------------------------------------------
+
+    def _send(self, *subscriptions: Subscription) -> None:
+        self._queue += subscriptions
+        if self._flusher is None or self._flusher.done():
+            self._flusher = asyncio.get_running_loop().create_task(self._flush())
+
+    async def _flush(self) -> None:
+        while self._queue:
+            batch, self._queue = self._queue[:_BATCH_MAX], self._queue[_BATCH_MAX:]
+            try:
+                await self._submit([one for one in await self._with_definitions(batch) if self._is_followed(one)])
+            except AgentRaftError as error:
+                if self._channel is None:  # the coordinator is unreachable, so the other batches would only wait as long again
+                    batch, self._queue = self._everyone(), []
+                for one in batch:
+                    self._fail(one, error)
+
+    def _is_followed(self, subscription: Subscription) -> bool:
+        return subscription in self._subscriptions.get(subscription.submission.run_id, ())
+
+    def _everyone(self) -> list[Subscription]:
+        return [one for others in self._subscriptions.values() for one in others]
+
+    async def _with_definitions(self, batch: Sequence[Subscription]) -> Sequence[Subscription]:
+        """A batch, once the coordinator knows its pipelines. Tasks of a refused pipeline fail; runs that exist may do without it."""
+        wanted = {one.submission.definition: one.definition for one in batch if one.submission.task is not None or one.is_unknown}
+        for identity in wanted.keys() - self._registered:
+            loaded = await self.register(identity, wanted[identity])
+            if loaded.error:
+                error = error_of(loaded.error, loaded.message, {})
+                for one in [one for one in batch if one.submission.definition == identity]:
+                    if one.submission.task is not None:
+                        self._fail(one, error)
+                    else:
+                        one.submission, one.is_unknown = msgspec.structs.replace(one.submission, definition=b""), False
+        return batch
+
+    async def _submit(self, batch: Sequence[Subscription]) -> None:
+        if not batch:
+            return
+        data = encode([one.submission for one in batch])
+        channel, answers = await self._with_retries(lambda: self._call_submit(data))
+        again: list[Subscription] = []
+        for one, accepted in zip(batch, answers, strict=True):
+            if accepted.error == UNKNOWN_DEFINITION:  # never registered, or before the coordinator restarted
+                self._registered.discard(one.submission.definition)
+                one.is_unknown = True
+                again.append(one)
+            elif accepted.error == COORDINATOR_FULL:
+                again.append(one)
+            elif accepted.error:
+                self._fail(one, error_of(accepted.error, accepted.message, dict(accepted.fields)))
+            else:
+                one.is_submitted = channel is self._channel
+                if not one.is_submitted:  # the channel broke during the call
+                    again.append(one)
+                if not one.accepted.done():
+                    one.accepted.set_result(accepted)
+        if again:
+            self._queue += again
+            await asyncio.sleep(self._pauses_s[0])
+
+    async def _call_submit(self, data: bytes) -> tuple[Channel, list[SubmissionAccepted]]:
+        """Submit a batch. Return the channel that was open when the call started, and the answers."""
+        channel = self._channel
+        if channel is None:
+            channel = self._channel = await self._peer.open_channel(self, self._client)
+            channel.send(_ACKNOWLEDGEMENT)  # of the notifications that arrived while it was being opened
+        return channel, decode(await self._peer.call("submit", self._client, data), list[SubmissionAccepted])
+
+    def _fail(self, subscription: Subscription, error: AgentRaftError) -> None:
+        self.forget(subscription)
+        for future in (subscription.accepted, subscription.ended):
+            if not future.done():
+                future.set_exception(type(error)(str(error), **error.fields))  # each caller raises its own
+                future.exception()  # raised where one of them is awaited
+
+    # --- coming in -------------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any run is followed."""
+        return bool(self._subscriptions)
+
+    def message_received(self, message: bytes) -> None:
+        """Deliver a batch of notifications."""
+        notifications: list[Notification] = decode(message, _NOTIFICATIONS)
+        for notification in notifications:
+            self._take(notification)
+        if self._channel is not None:
+            self._channel.send(_ACKNOWLEDGEMENT)
+
+    def channel_closed(self, error: PeerLost) -> None:
+        """Submit all followed runs again, on a new channel."""
+        self._channel = None
+        again = [one for one in self._everyone() if one.is_submitted]
+        for one in self._everyone():
+            one.is_submitted = one.is_attached = False
+        if again:
+            _log.warning("%s; %d of its runs are submitted again", error, len(again))
+            self._send(*again)
+
+    def _take(self, notification: Notification) -> None:
+        for subscription in [one for one in self._subscriptions.get(notification.run_id, ()) if one.hears(notification)]:
+            match notification:
+                case EventNotification():
+                    if subscription.on_event is not None:
+                        subscription.on_event(notification)
+                case SubscriptionStarted():
+                    subscription.is_attached = True
+                    if subscription.on_attached is not None:
+                        subscription.on_attached(notification)
+                case Failed():
+                    self._failed(subscription, notification)
+                case Outcome(status="waiting"):
+                    if subscription.on_waiting is not None:
+                        subscription.on_waiting(notification)
+                case Outcome():
+                    self.forget(subscription)
+                    for future, value in (
+                        (subscription.accepted, SubmissionAccepted(notification.run_id)),
+                        (subscription.ended, notification),
+                    ):
+                        if not future.done():
+                            future.set_result(value)  # type: ignore[arg-type]
+
+    def _failed(self, subscription: Subscription, notification: Failed) -> None:
+        """A coordinator cannot continue a run. A task whose run the store has lost, as after a failover, is submitted again."""
+        if notification.error == "RunNotFound" and subscription.submission.task is not None:
+            run_id = notification.run_id
+            _log.warning("run %s: the store has lost it; it is submitted again", run_id, extra={"run_id": run_id})
+            subscription.is_submitted = False
+            self._send(subscription)
+        else:
+            self._fail(subscription, error_of(notification.error, notification.message, dict(notification.fields)))
+
+    async def _with_retries(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        pauses: Iterator[float] = iter(self._pauses_s)
+        lost_since: float | None = None
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                return await call()
+            except PeerLost as error:
+                lost_since = lost_since or loop.time()
+                lost_s = loop.time() - lost_since
+                if lost_s > self._max_lost_s:
+                    message = f"{self._peer.name} has been gone for {lost_s:.0f} s ({error}); runs can be resumed on another cluster"
+                    raise StoreUnavailable(message) from None
+                await asyncio.sleep(next(pauses, self._pauses_s[-1]))
+
+
+def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
+    """An error that came as a value, as its class."""
+    from agentraft_ray import errors  # noqa: PLC0415 - by name
+
+    found = getattr(errors, name, None)
+    kind = found if isinstance(found, type) and issubclass(found, AgentRaftError) else AgentRaftError
+    return kind(message, **fields)
+
+
+_READ_RECORDS_MAX = 5_000
+
+
+class Subscriber:
+    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here."""
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        store: RunStore,
+        cipher: Cipher,
+        submission: RunSubmission,
+        hook: EventHook | None,
+        *,
+        until_waiting: bool,
+    ) -> None:
+        self._compiled = compiled
+        self._store = store
+        self._cipher = cipher
+        self.run_id = submission.run_id
+        self._started = time.perf_counter()
+        loop = asyncio.get_running_loop()
+        self._parked: asyncio.Future[Outcome] = loop.create_future()
+        self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
+        if until_waiting:
+            self.subscription.on_waiting = self._waits
+        self._events = None if hook is None else EventSequencer(RunLogs(store, cipher), self.run_id, compiled.plan, hook)
+        if (events := self._events) is not None:
+            self.subscription.on_event = lambda notification: events.event(notification.announce)
+            self.subscription.on_attached = lambda notification: events.attached(notification.index)
+
+    async def accepted(self, client: CoordinatorClient) -> SubmissionAccepted:
+        """Submit; returns when the run is stored. Raises what refused it."""
+        client.follow(self.subscription)
+        try:
+            return await self.subscription.accepted
+        except asyncio.CancelledError:
+            client.forget(self.subscription)
+            raise
+
+    async def result(self, client: CoordinatorClient) -> RunResult:
+        """The result, when the run has ended or (with `until_waiting`) waits. Raises RunIdConflict, StoreUnavailable ..."""
+        try:
+            await asyncio.wait([self.subscription.ended, self._parked], return_when=asyncio.FIRST_COMPLETED)
+            outcome = self._outcome()
+            client.forget(self.subscription)
+            if self._events is not None:
+                await self._events.flush()
+        finally:
+            client.forget(self.subscription)
+            if self._events is not None:
+                self._events.cancel()
+        return await self.full_result(outcome)
+
+    async def full_result(self, outcome: Outcome) -> RunResult:
+        """Return `result_from(outcome)` with the run's effects. Raises StoreError or LogCorrupted."""
+        result = self.result_from(outcome)
+        if outcome.may_have_actions:
+            state = await RunLogs(self._store, self._cipher).fold(self.run_id)
+            add_actions(result, await CallReader(self._store, self._cipher, self.run_id).actions(state))
+        return result
+
+    def result_from(self, outcome: Outcome) -> RunResult:
+        """The public result of an outcome; its steps are read from the log on first access."""
+        elapsed_ms = (time.perf_counter() - self._started) * 1000.0
+        # The pipeline may have changed since.
+        declared = next((one for one in reversed(self._compiled.output_types) if one.step == outcome.last_step), None)
+        return result_of(outcome, PastType(declared), StepsOnDemand(self._steps), elapsed_ms)
+
+    def _outcome(self) -> Outcome:
+        """How the run has ended or, if it is not resumed here, what it waits for."""
+        ended = self.subscription.ended
+        if self._parked.done() and (not ended.done() or ended.exception() is not None):
+            return self._parked.result()
+        return ended.result()
+
+    def _waits(self, outcome: Outcome) -> None:
+        if not self._parked.done():
+            self._parked.set_result(outcome)
+
+    def _steps(self) -> Sequence[StepRun]:
+        """How each step went, read from the log; blocks."""
+        state = RunState(self.run_id)
+        commits = Commits()
+        while True:
+            batch = self._store.read_many_blocking(self.run_id, state.index, _READ_RECORDS_MAX)
+            for stored in batch:
+                record = decode_record(self._cipher.decrypt(self.run_id, state.index, stored, state.head))
+                state.apply(record, stored)
+                commits.note(record)
+            if len(batch) < _READ_RECORDS_MAX:
+                break
+        outputs = RunOutputs(state, types_in_log(state, self._compiled.output_types), self._store, self._cipher)
+        return steps_of(state, outputs, commits)
+
+
+class ClusterClient:
+    """A deployment as the coordinators, runs and results of this program use it. All but `background` belongs to its event loop."""
+
+    def __init__(self, spec: CoordinatorSettings) -> None:
+        self.name = spec.deployment
+        self.coordinators = spec.coordinators
+        self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
+        self.is_closed = False  # nor being closed
+        self._spec = spec
+        self._client = secrets.token_hex(8)
+        self._cipher: Cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
+        self._store = self._new_store()
+        self._coordinator_clients = [
+            CoordinatorClient(self._client, self._peer(names.coordinator(self.name, index))) for index in range(self.coordinators)
+        ]
+
+    async def begin(
+        self,
+        compiled: CompiledPipeline,
+        run_id: str,
+        task: Task | None,
+        hook: EventHook | None,
+        *,
+        until_waiting: bool = False,
+        budget: Budget | None = None,
+    ) -> Subscriber:
+        """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
+        subscriber = self.subscriber(compiled, run_id, task, hook, until_waiting=until_waiting, budget=budget)
+        await subscriber.accepted(self._client_for(run_id))
+        return subscriber
+
+    def subscriber(
+        self,
+        compiled: CompiledPipeline,
+        run_id: str,
+        task: Task | None,
+        hook: EventHook | None = None,
+        *,
+        until_waiting: bool = False,
+        budget: Budget | None = None,
+    ) -> Subscriber:
+        """A subscription, not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
+        check_run_id(run_id)
+        record = None if task is None else task_record(task, compiled.limits)
+        limits = None if budget is None else budget_spec(budget)
+        passive = task is None and not until_waiting
+        submission = RunSubmission(run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive)
+        return Subscriber(compiled, self._store, self._cipher, submission, hook, until_waiting=until_waiting)
+
+    def follow(self, subscriber: Subscriber) -> None:
+        """Submit without waiting for the answer."""
+        self._client_for(subscriber.run_id).follow(subscriber.subscription)
+
+    def forget(self, subscriber: Subscriber) -> None:
+        """Stop following a run; the run continues."""
+        self._client_for(subscriber.run_id).forget(subscriber.subscription)
+
+    async def undecided(self, run_ids: Sequence[str]) -> set[str]:
+        """The waiting runs among these that have no decision yet. Raises StoreError."""
+        return await undecided(self._store, run_ids)
+
+    async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
+        """Submit a task and follow nothing; whether its run is a new one. Returns when it is stored."""
+        subscriber = await self.begin(compiled, run_id, task, None)
+        self.forget(subscriber)
+        return subscriber.subscription.accepted.result().created
+
+    async def adopt(self, fingerprints: list[bytes]) -> int:
+        """Resume the runs of these pipelines that have no owner, and return their number. May be called on any event loop."""
+        return sum(await self.background.wait(self._call_all("resume_all", fingerprints)))
+
+    async def wake(self, run_id: str) -> None:
+        """Resume a run that waits, or has no owner."""
+        await self._client_for(run_id).call("resume", [run_id])
+
+    async def end(self, subscriber: Subscriber) -> RunResult:
+        """The result of a run that is followed."""
+        return await subscriber.result(self._client_for(subscriber.run_id))
+
+    async def resume_run(self, compiled: CompiledPipeline, run_id: str, hook: EventHook | None) -> RunResult:
+        """A new epoch of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
+        client = self._client_for(run_id)
+        while not await client.call("resume", [run_id], compiled.identity):
+            loaded = await client.register(compiled.identity, compiled.definition)
+            if loaded.error:
+                raise error_of(loaded.error, loaded.message, {})
+        return await self.end(await self.begin(compiled, run_id, None, hook, until_waiting=True))
+
+    def failed(self, compiled: CompiledPipeline, run_id: str, error: AgentRaftError) -> RunResult:
+        """The result of a run that the cluster could not accept: for now, if its store or a process is lost; else for good."""
+        result = error_result(run_id, error, compiled.plan.size, time.perf_counter())
+        return result if isinstance(error, StoreError) else replace(result, status="failed", waiting_for=())
+
+    def _client_for(self, run_id: str) -> CoordinatorClient:
+        clients = self._coordinator_clients
+        return clients[names.shard_of(run_id, len(clients))]
+
+    def new_store(self) -> ClusterStore:
+        """A store object for another event loop; the caller opens and closes it there."""
+        return self._new_store()
+
+    @property
+    def cipher(self) -> Cipher:
+        """What opens the logs of this deployment."""
+        return self._cipher
+
+    def _new_store(self) -> ClusterStore:
+        store = ClusterStore(self._spec.store, self._peer(names.store(self.name)))
+        store.own_cipher = self._cipher
+        return store
+
+    def _peer(self, name: str) -> Peer:
+        return ray_session.peer(name)
+
+    async def _call_all(self, method: str, *args: Any) -> list[Any]:
+        return [await client.call(method, *args) for client in self._coordinator_clients]
