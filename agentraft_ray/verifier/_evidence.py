@@ -1,0 +1,226 @@
+"""Splits an output into sentences, and selects the lines of the sources that each sentence should be compared with.
+
+A sentence-pair classifier is trained on, and later reads, ``(Evidence.of(request).select(sentence.text), sentence.text)``.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+import re
+import unicodedata
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from agentraft_ray.verifier._content import leaves, render, structured, windows
+from agentraft_ray.verifier._function_words import FUNCTION_WORDS
+from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier.grounding import given_to
+
+__all__ = ["MAX_EVIDENCE_CHARS", "Evidence", "Sentence", "content_terms", "sentences", "stem", "terms", "words"]
+
+MAX_EVIDENCE_CHARS = 600
+
+_MAX_LINE_CHARS = 500
+_MAX_LABEL_KEYS = 3
+_STEM_CHARS = 5
+_COVERED_WEIGHT = 0.25  # of a word that an already selected line contains
+_MAX_CANDIDATES = 40
+_CACHED_INDEXES = 8
+
+# Python's \w excludes combining marks, which are the vowels of Indic scripts.
+_MARKS = "\u0300-\u036f\u0610-\u061a\u064b-\u065f\u0900-\u0963\u0970-\u0dff"
+_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"  # each character counts as a word
+_WORD = re.compile(rf"\d+(?:[.,]\d+)*|[{_UNSPACED}]|(?:[^\W\d_{_UNSPACED}]|[{_MARKS}])+")
+_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_SUFFIX = re.compile(r"(?<=...)(?:ing|ed|ies|es|en|[sey])$|(?<=..)[\u0901\u0902\u093e-\u094c]+$")
+_NUMBER_PADDING = re.compile(r"^0+(?=\d)|[.,]0{1,2}$|[.,](?=\d{3}(?!\d))")
+_LINE = re.compile(r"[^\n\r]+")
+_LIST_MARKER = re.compile(r"\s*(?:(?:[-*•>#]+|\d{1,2}[.)])\s+)*")
+_SENTENCE_END = re.compile(r"[.!?]+[\"”’')\]*]*\s+|[。！？।؟]\s*")
+_ABBREVIATION = re.compile(r"(?<![\w'’])(?:[^\W\d]|[A-Z][a-z]|Mrs|Prof|Sen|Rep|Gov|Gen|Sgt|Sra|Mme|vs|ca|bzw|approx)\Z")
+_ORDINAL = re.compile(r"(?:\b(?:am|vom|zum|dem|den|der|bis|ab|im) |^)\d{1,2}\Z", re.IGNORECASE)
+
+
+class Sentence(NamedTuple):
+    """A sentence of an output.
+
+    Attributes:
+        text: The sentence. For an output that is a record, ``key: value``.
+        start: Offset of the first character in the output. 0 for a record.
+        end: Offset after the last character. 0 for a record.
+    """
+
+    text: str
+    start: int = 0
+    end: int = 0
+
+
+def sentences(output: Any) -> list[Sentence]:
+    """Return the sentences of a text, or one sentence for each value of a record. List markers and lines without words are omitted.
+
+    >>> sentences("Dr. Lee paid. Thanks!")
+    [Sentence(text='Dr. Lee paid.', start=0, end=13), Sentence(text='Thanks!', start=14, end=21)]
+    >>> [sentence.text for sentence in sentences({"city": "Oslo", "isPaid": False})]
+    ['city: Oslo', 'is paid: no']
+    """
+    data = structured(output)
+    if isinstance(data, str):
+        return list(_split(data))
+    return [Sentence(line) for place, leaf in leaves(data) if leaf is not None for line in _lines(_label(place), _text(leaf))]
+
+
+def words(text: str) -> list[str]:
+    """Return the words and numbers of a text, in their original case."""
+    return _WORD.findall(_CAMEL_CASE.sub(" ", text if text.isascii() else unicodedata.normalize("NFKC", text)))
+
+
+@functools.lru_cache(maxsize=50_000)
+def stem(word: str) -> str:
+    """Return a form of `word` that most of its inflections share, without a dictionary of the language."""
+    if word[0].isdecimal():
+        return _NUMBER_PADDING.sub("", word).replace(",", ".")
+    unaccented = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", word.casefold()))
+    return _SUFFIX.sub("", unaccented)[:_STEM_CHARS]
+
+
+def terms(text: str) -> list[str]:
+    """Return the stems of the words of a text."""
+    return [stem(word) for word in words(text)]
+
+
+def content_terms(text: str) -> list[str]:
+    """Return the stems of the words of a text, without function words."""
+    return [stem(word) for word in words(text) if word.lower() not in FUNCTION_WORDS]
+
+
+class Evidence:
+    """An index of sources, with one line for each sentence of a text and for each value of a record.
+
+    Attributes:
+        lines: The lines, in the order of the sources.
+        terms: The stems of each line.
+        postings: For each stem, the positions of the lines that contain it.
+        flags: The key and value of each field that is true, false or null.
+    """
+
+    def __init__(self, values: Iterable[tuple[str, str | bool | None]]) -> None:
+        self.lines: list[str] = []
+        self.terms: list[list[str]] = []
+        self.flags: list[tuple[str, bool | None]] = []
+        postings: dict[str, list[int]] = defaultdict(list)
+        for label, value in dict.fromkeys(values):
+            if label and not isinstance(value, str):
+                self.flags.append((label, value))
+            compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]  # TakeOut is written "takeout"
+            for line in _lines(label, _text(value)):
+                self.terms.append(terms(line))
+                for term in {*self.terms[-1], *compounds}:
+                    postings[term].append(len(self.lines))
+                self.lines.append(line)
+                compounds = []
+        self.postings = dict(postings)
+
+    @staticmethod
+    def of(request: VerifyInput) -> Evidence:
+        """Return the index of the default sources: goals, inputs, earlier outputs, and the tool results in the trace."""
+        return Evidence.of_sources(given_to(request))
+
+    @staticmethod
+    def of_sources(sources: Iterable[Any]) -> Evidence:
+        """Return the index of texts and records. The latest indexes are cached."""
+        return _cached_index(tuple(value for source in sources if source is not None for value in _values(source)))
+
+    def weight(self, term: str) -> float:
+        """Return the inverse document frequency of a stem among the lines."""
+        return math.log(1 + len(self.lines) / (1 + len(self.postings.get(term, ()))))
+
+    def ranked(self, wanted: Iterable[str]) -> Iterator[int]:
+        """Yield the positions of lines that share stems with `wanted`. Each line is the one that adds most to those before it."""
+        weights = {term: self.weight(term) for term in wanted if term in self.postings}
+        shared: dict[int, list[str]] = defaultdict(list)
+        for term in weights:
+            for at in self.postings[term]:
+                shared[at].append(term)
+
+        def gain(at: int) -> float:
+            return sum(weights[term] for term in shared[at]) / math.sqrt(math.sqrt(len(self.terms[at]) + 10))
+
+        candidates = sorted(shared, key=gain, reverse=True)[:_MAX_CANDIDATES]
+        while candidates:
+            best = max(candidates, key=gain)
+            candidates.remove(best)
+            yield best
+            for term in shared[best]:
+                weights[term] *= _COVERED_WEIGHT
+
+    def select(self, sentence: str, max_chars: int = MAX_EVIDENCE_CHARS) -> str:
+        """Return the lines that are most relevant to `sentence`, in their original order and within `max_chars` characters."""
+        ranked = list(self.ranked(content_terms(sentence)))
+        neighbours = [near for at in ranked or [0] for near in (at, at + 1, at - 1) if 0 <= near < len(self.lines)]
+        chosen: list[int] = []
+        room = max_chars + 1
+        for at in dict.fromkeys([*ranked, *neighbours, *range(min(len(self.lines), _MAX_CANDIDATES))]):
+            if len(self.lines[at]) < room or not chosen:
+                chosen.append(at)
+                room -= len(self.lines[at]) + 1
+        return "\n".join(self.lines[at] for at in sorted(chosen))[:max_chars]
+
+
+_cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
+
+
+def _values(source: Any) -> Iterator[tuple[str, str | bool | None]]:
+    """Yield the label and value of each leaf, including the leaves of JSON text within a record."""
+    for place, outer in leaves(source):
+        for inner, leaf in leaves(structured(outer)):
+            yield _label(f"{place}.{inner}"), leaf if leaf is None or isinstance(leaf, bool) else _text(leaf)
+
+
+@functools.lru_cache(maxsize=4_096)
+def _label(place: str) -> str:
+    """Return a path such as ``order.lineItems[0].unit_price`` as words: ``order line items #1 unit price``."""
+    keys = " ".join([key for key in place.split(".") if key][-_MAX_LABEL_KEYS:])
+    numbered = re.sub(r"\[(\d+)\]", lambda index: f" #{int(index[1]) + 1}", keys)
+    return " ".join(_CAMEL_CASE.sub(" ", numbered).replace("_", " ").lower().split())
+
+
+def _text(leaf: Any) -> str:
+    if leaf is None or isinstance(leaf, bool):
+        return {None: "unknown", True: "yes", False: "no"}[leaf]
+    return render(leaf) if isinstance(leaf, (str, bytes)) else render(leaf).strip('"')
+
+
+def _lines(label: str, text: str) -> list[str]:
+    found = [sentence.text for sentence in _split(text)]
+    return [f"{label}: {found[0]}", *found[1:]] if label and found else found
+
+
+def _split(text: str) -> Iterator[Sentence]:
+    for line in _LINE.finditer(text):
+        marker = _LIST_MARKER.match(text, line.start(), line.end())
+        start = marker.end() if marker else line.start()
+        for end in _SENTENCE_END.finditer(text, start, line.end()):
+            if _ends_sentence(text, start, end):
+                yield from _trimmed(text, start, end.end())
+                start = end.end()
+        yield from _trimmed(text, start, line.end())
+
+
+def _ends_sentence(text: str, start: int, end: re.Match[str]) -> bool:
+    if end[0][0] != ".":
+        return not text[end.end() : end.end() + 1].islower() or end[0][1:].isspace()
+    before = text[max(start, end.start() - 12) : end.start()]
+    is_continued = text[end.end() : end.end() + 1].islower() and not before.endswith(" ")
+    return not (is_continued or _ABBREVIATION.search(before) or _ORDINAL.search(before))
+
+
+def _trimmed(text: str, start: int, end: int) -> Iterator[Sentence]:
+    """Yield a span without surrounding spaces, in several parts if it is very long."""
+    for part in windows(text[start:end], _MAX_LINE_CHARS, 0):
+        if _WORD.search(part):
+            first = start + len(part) - len(part.lstrip())
+            yield Sentence(part.strip(), first, first + len(part.strip()))
+        start += len(part)
