@@ -9,7 +9,6 @@ from pathlib import Path
 
 from agentraft_ray._training.cases import label_case, replay, review, show_cases, write_logged_cases
 from agentraft_ray._training.finetune import BASE, Settings, finetune
-from agentraft_ray._training.fitting import LABELS_MIN, fit
 from agentraft_ray._training.guard_replay import replay_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier._prompt import LABELS
@@ -23,7 +22,6 @@ Find outputs that were judged wrongly, label them, and make a judge of the label
 Examples:
   agentraft verifier logs --out cases.jsonl
   agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
-  agentraft verifier fit cases.jsonl --out judge.json
   agentraft verifier replay --chats chats.jsonl --guard app:guard
 """
 _SETTINGS = "Encrypted logs are read with the key of the settings (AGENTRAFT_ENCRYPTION_KEY); `agentraft config` shows them."
@@ -85,13 +83,6 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--attempt", type=int, help="the attempt that made it (default: the last one)")
     verb.set_defaults(run_command=label_case)
 
-    verb = verbs.add_parser("fit", help="make a judge for each step of some dozens of labels, in seconds")
-    verb.add_argument("cases", type=Path, nargs="+", help="files of cases (JSONL), as `logs` writes them")
-    verb.add_argument("--out", type=Path, default=Path("judge.json"), help="the file to write (default judge.json)")
-    verb.add_argument("--model", help="an entailment model: a directory, or the id of one on Hugging Face's hub")
-    verb.add_argument("--trust-verifiers", action="store_true", help="count outputs that only a verifier has judged, too")
-    verb.set_defaults(run_command=_fit)
-
     verb = verbs.add_parser(
         "train",
         help="fine-tune a model on hundreds of labels, on a GPU",
@@ -133,21 +124,6 @@ def _labelled(asked: argparse.Namespace) -> list[LabelledCase]:
     if len(trusted) < len(cases):
         print(f"{len(cases) - len(trusted)} outputs that only a verifier has judged were left out; --trust-verifiers counts them, too")
     return trusted
-
-
-def _fit(asked: argparse.Namespace) -> int:
-    """Status 1 where no step has labels enough."""
-    heads, refused = fit(_labelled(asked), asked.model)
-    for step, head in heads.heads.items():
-        print(f"{step}: {head}")
-    for step, why in refused.items():
-        print(f"{step}: no judge; {why}")
-    if not heads.heads:
-        print(f"nothing was written: label {LABELS_MIN} right and {LABELS_MIN} wrong outputs of a step with `agentraft verifier label`")
-        return 1
-    heads.save(asked.out)
-    print(f'written to {asked.out}; use it with FittedVerifier("{asked.out}")')
-    return 0
 
 
 if __name__ == "__main__":

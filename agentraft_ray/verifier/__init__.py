@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.completion import CompletionVerifier
     from agentraft_ray.verifier.composite import AllOf, CachedVerifier, QuorumVerifier
     from agentraft_ray.verifier.entailment import EntailmentVerifier
-    from agentraft_ray.verifier.fitted import FittedVerifier
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
     from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
@@ -38,7 +37,6 @@ else:
             "completion": "CompletionVerifier",
             "composite": "AllOf CachedVerifier QuorumVerifier",
             "entailment": "EntailmentVerifier",
-            "fitted": "FittedVerifier",
             "grounding": "GroundingVerifier given_to",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
@@ -66,7 +64,6 @@ __all__ = [
     "CompletionVerifier",
     "EntailmentVerifier",
     "ErrorType",
-    "FittedVerifier",
     "GroundingVerifier",
     "LLMVerifier",
     "LabelledCase",

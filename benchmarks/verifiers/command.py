@@ -47,12 +47,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             figures = loads = asyncio.run(_hosted(options.providers, options.in_flight, seconds))
             what = "The model answers at once: all of this is the provider's package, and what the verifier adds to it."
             print(text_of("Models behind a provider's API", what, loads))
-        elif options.fitted:
-            from benchmarks.verifiers.fitted import fitted_figures  # noqa: PLC0415 - needs torch
-
-            figures = found = fitted_figures(1 if options.quick else 8)
-            print(heading("Judges fitted to a few labels", "Mean AUROC, on requests that they were not fitted to."))
-            print(table(("", "labels", "AUROC", "no judge", "seconds a fit"), [one.row for one in found]))
         else:
             figures = _judges([verifier_at(path) for path in options.verifier], *(_QUICK_PAIRS if options.quick else _PAIRS))
     except (AgentRaftError, RuntimeError) as error:
@@ -129,7 +123,6 @@ def _parser() -> argparse.ArgumentParser:
         "--providers", nargs="+", choices=_PROVIDERS, default=_PROVIDERS, metavar="NAME", help=f"some of: {', '.join(_PROVIDERS)}"
     )
     parser.add_argument("--verifier", action="append", default=[], metavar="MODULE:NAME", help="another judge for the table")
-    parser.add_argument("--fitted", action="store_true", help="judges that are fitted to a few labels; needs the extra judge")
     parser.add_argument("--hosted", action="store_true", help="what `LLMVerifier` adds to a provider's package, against a local server")
     parser.add_argument("--served", action="store_true", help="the speed of a model of your own; needs vLLM")
     parser.add_argument("--model", help="its directory (default: what AGENTRAFT_VERIFIER_MODEL names)")

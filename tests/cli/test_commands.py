@@ -653,11 +653,11 @@ def test_every_command_has_help_with_an_example_and_takes_json(path: tuple[str, 
 
 
 def test_what_makes_verifiers_is_reported_and_ends_as_a_command_does(agentraft: Agentraft, project: Path) -> None:
-    said = agentraft("verifier", "fit", "--help")
-    assert "usage: agentraft verifier fit" in said.out
+    said = agentraft("verifier", "train", "--help")
+    assert "usage: agentraft verifier train" in said.out
     assert "--trust-verifiers" in said.out
     assert "invalid choice: 'learn'" in agentraft("verifier", "learn", code=2).err
-    assert "missing.jsonl" in agentraft("verifier", "fit", str(project / "missing.jsonl"), code=1).err
+    assert "missing.jsonl" in agentraft("verifier", "cases", str(project / "missing.jsonl"), code=1).err
 
 
 def test_a_run_in_one_process_does_without_ray(project: Path) -> None:

@@ -91,7 +91,7 @@ def test_command_line_runs_on_the_embedded_store(python: Python) -> None:
     agentraft("init", ".")
     assert json.loads(agentraft("run", "memo", "--goal", "rollbacks", "--id", "memo-1", "--json"))["status"] == "succeeded"
     assert "memo-1" in agentraft("ls")
-    assert "fit" in agentraft("verifier", "--help")
+    assert "train" in agentraft("verifier", "--help")
     findings = {finding["what"]: finding for finding in json.loads(agentraft("doctor", "--json"))["findings"]}
     assert findings["ray"]["state"] == "ok"
     assert "pip install 'agentraft-ray[cluster]'" in findings["ray"]["found"]

@@ -1,51 +1,14 @@
-"""What a fitted judge needs no model for: which labels are enough, what its file must be, what an output says."""
+"""How the entailment verifier splits an output into claims and selects passages."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 import pytest
 
-from agentraft_ray._training.__main__ import main
-from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.verifier import FittedVerifier, LabelledCase
-from agentraft_ray.verifier.calibration._cases import write_cases
+from agentraft_ray.verifier import LabelledCase
 from agentraft_ray.verifier.entailment import ModelName, Reading, as_given, claims, passages, spellings, worst_claim
-from agentraft_ray.verifier.fitted import Head, Heads, vectors_of
-
-
-def heads(**fields: object) -> Heads:
-    head = Head([0.1, -0.2], 0.3, ErrorType.FORMAT, (8, 10, 9), (1, 12, 12))
-    return Heads(**({"model": "owner/name", "revision": "abc", "heads": {"letter": head}} | fields))  # type: ignore[arg-type]
-
-
-def test_too_few_labels_are_counted_and_those_of_verifiers_are_left_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    people = [LabelledCase.of(f"text {number}", "NONE" if number % 2 else "FORMAT", step="letter", origin="person") for number in range(9)]
-    logged = [LabelledCase.of(f"text {number}", step="letter", origin="log:committed") for number in range(9, 40)]
-    write_cases(tmp_path / "cases.jsonl", people + logged)
-    assert main(["fit", str(tmp_path / "cases.jsonl"), "--out", str(tmp_path / "judge.json")]) == 1
-    said = capsys.readouterr().out
-    assert "letter: no judge; 4 right and 5 wrong outputs are labelled; 10 of each are enough to begin" in said
-    assert "31 outputs that only a verifier has judged were left out" in said
-    assert not (tmp_path / "judge.json").exists()
-    assert main(["fit", str(tmp_path / "cases.jsonl"), "--trust-verifiers"]) == 1
-    assert "35 right and 5 wrong" in capsys.readouterr().out
-
-
-def test_a_file_holds_the_same_judge_and_nothing_else_is_taken_for_one(tmp_path: Path) -> None:
-    heads().save(tmp_path / "judge.json")
-    assert Heads.load(tmp_path / "judge.json") == heads()
-    verifier = FittedVerifier(tmp_path / "judge.json")
-    assert verifier.name == f"fitted@{heads().digest}"
-    assert verifier.at_threshold(0.9).identity != verifier.identity
-    for spoilt in ("", "{}", '{"model": "m"}', (tmp_path / "judge.json").read_text().replace('"format":2', '"format":1')):
-        (tmp_path / "other.json").write_text(spoilt)
-        with pytest.raises(InvalidConfig, match=r"fit it again|agentraft verifier fit"):
-            FittedVerifier(tmp_path / "other.json")
-    with pytest.raises(InvalidConfig, match="no fitted judge"):
-        FittedVerifier(tmp_path / "nowhere.json")
 
 
 def test_an_output_is_taken_apart_into_what_can_be_false() -> None:
@@ -105,15 +68,3 @@ def test_a_statement_that_no_source_tells_is_doubted_unless_the_nearest_passage_
     monkeypatch.setattr(ModelName, "read", read)
     found = worst_claim(ModelName("any"), LabelledCase.of(output, inputs={"rooms": rooms}).request)
     assert (found.wrong > 0.5) is is_doubted
-
-
-def test_an_answer_is_read_after_its_question(monkeypatch: pytest.MonkeyPatch) -> None:
-    said: list[str] = []
-
-    def read(_: ModelName, pairs: Sequence[tuple[str, str]]) -> list[Reading]:
-        said.extend(text for _, text in pairs)
-        return [Reading(0.0, 0.0, np.zeros(1))] * len(pairs)
-
-    monkeypatch.setattr(ModelName, "read", read)
-    vectors_of(ModelName("any"), [LabelledCase.of("Oslo", goal=goal).request for goal in ("Where does Ann live?", "Name the city")])
-    assert said == ["Where does Ann live? Oslo", "Oslo"]
