@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from agentraft_ray import RunResult, Task
+from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, StepContext, Task
 from agentraft_ray._protocol.records import CallRecorded, decode_record
+from agentraft_ray._runtime.journal.scopes import current_scope
+from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray.checkpoint.base import AppendEntry
+from agentraft_ray.telemetry._logs import running_step
 from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 
-__all__ = ["ReplayedRun", "check_replay", "interrupt_at_call"]
+__all__ = ["ReplayedRun", "SideEffects", "check_replay", "interrupt_at_call"]
 
 
 @dataclass(frozen=True)
@@ -25,6 +29,26 @@ class ReplayedRun:
 
     result: RunResult
     calls: tuple[str, ...]
+
+
+class SideEffects(list[Any]):
+    """A list for the `side_effects` of `check_replay` that knows which call appended each entry.
+
+    Use it if calls run in parallel. A plain call that is in flight at a crash runs again, and with an ordinary list the check would report
+    that as a difference. With this list, only the entries of such a call may repeat.
+    """
+
+    _watcher: _Watcher | None = None
+
+    def append(self, action: Any) -> None:
+        """Add an action."""
+        watcher, scope, ctx = self._watcher, current_scope.get(), running_step.get()
+        is_plain_call = scope is not None and scope.cost is not None and not any(outer.is_effect for outer in scope.lineage())
+        if watcher is not None and scope is not None and is_plain_call and isinstance(ctx, StepContext):
+            if journal_of(ctx).execution.is_closed:  # its thread has outlived the crash, perhaps into the next run
+                return
+            watcher.note_action(ctx.run_id, scope.path, action)
+        super().append(action)
 
 
 async def interrupt_at_call(
@@ -49,7 +73,7 @@ async def interrupt_at_call(
     if call < 1:
         raise ValueError(f"call must be at least 1, got {call}")
     watcher = _Watcher(make_coordinator, call, lose_result=lose_result)
-    run = await watcher.run(task, answer)
+    run = await watcher.run(task, answer, [])
     if not watcher.has_crashed:
         raise ValueError(f"call must be at most {len(run.calls)}, the number of calls that the run made, got {call}")
     return run
@@ -69,7 +93,7 @@ async def check_replay(
         task: The task to run.
         answer: Returns the answer to the text of a question.
         side_effects: A list to which your fake services append each action that must not be repeated or lost. It is cleared before each
-            run. Entries are compared by `repr`, in any order.
+            run. Entries are compared by `repr`, in any order. Pass `SideEffects` if calls that append to it run in parallel.
 
     Returns:
         The uninterrupted run.
@@ -78,17 +102,16 @@ async def check_replay(
         AssertionError: An interrupted run differs, or the uninterrupted run does not succeed or makes no calls.
     """
     actions = [] if side_effects is None else side_effects
-    actions.clear()
-    expected = await _Watcher(make_coordinator, None).run(task, answer)
+    expected = await _Watcher(make_coordinator, None).run(task, answer, actions)
     if not expected.result.success:
         raise AssertionError(f"the uninterrupted run must succeed, got {_status(expected.result)}")
     if not expected.calls:
         raise AssertionError("the run must make at least one call, got none. Use ctx.call, ctx.once or an agent adapter in a step.")
     expected_actions = list(actions)
     for number, name in enumerate(expected.calls, 1):
-        actions.clear()
-        run = await _Watcher(make_coordinator, number, spares_effects=True).run(task, answer)
-        differences = _differences(run, expected) + _surplus("side effects", actions, expected_actions)
+        watcher = _Watcher(make_coordinator, number, spares_effects=True)
+        run = await watcher.run(task, answer, actions)
+        differences = _differences(run, expected) + _surplus("side effects", actions, expected_actions, watcher.unrecorded_actions())
         if differences:
             raise AssertionError("\n  ".join([f"the run differs after a crash at call {number} ({name}):", *differences]))
     return expected
@@ -108,9 +131,10 @@ def _differences(run: ReplayedRun, expected: ReplayedRun) -> list[str]:
     return found + _surplus("calls", list(run.calls), list(expected.calls))
 
 
-def _surplus(name: str, actual: list[Any], expected: list[Any]) -> list[str]:
-    got, wanted = Counter(map(repr, actual)), Counter(map(repr, expected))
-    return [f"{word} {name}: {', '.join(rest.elements())}" for word, rest in (("extra", got - wanted), ("missing", wanted - got)) if rest]
+def _surplus(name: str, actual: list[Any], expected: list[Any], may_repeat: Sequence[Any] = ()) -> list[str]:
+    got, wanted, allowed = (Counter(map(repr, entries)) for entries in (actual, expected, may_repeat))
+    differences = (("extra", got - wanted - allowed), ("missing", wanted - got))
+    return [f"{word} {name}: {', '.join(rest.elements())}" for word, rest in differences if rest]
 
 
 class _Watcher:
@@ -124,18 +148,48 @@ class _Watcher:
         self._spares_effects = spares_effects
         self._calls: list[str] = []
         self._running_effects: set[tuple[str, bytes]] = set()
-        self._host = CrashingHost(make_coordinator)
+        self._make_coordinator = make_coordinator
+        self._has_restarted = False
+        self._records: list[tuple[str, bytes]] = []  # the run and path of each record before the crash
+        self._actions: list[tuple[int, str, bytes, Any]] = []  # with the number of records at that time, and the call's run and path
+        self._host = CrashingHost(self._start)
         self._host.after_append = self._written
         if lose_result:
             self._host.before_append = lambda entry: self._crash_if_due(len(self._calls) + len(_finished(_journal_records(entry))))
 
-    async def run(self, task: Task, answer: Reviewer | None) -> ReplayedRun:
-        result = await self._host.run(task, answer)
+    async def run(self, task: Task, answer: Reviewer | None, actions: list[Any]) -> ReplayedRun:
+        actions.clear()
+        if isinstance(actions, SideEffects):
+            actions._watcher = self
+        try:
+            result = await self._host.run(task, answer)
+        finally:
+            if isinstance(actions, SideEffects):
+                actions._watcher = None
         return ReplayedRun(result, tuple(self._calls))
+
+    def note_action(self, run_id: str, path: bytes, action: Any) -> None:
+        """Note an action of the plain call at `path`. This may be called from any thread."""
+        if not self._has_restarted:
+            self._actions.append((len(self._records), run_id, path, action))
+
+    def unrecorded_actions(self) -> list[Any]:
+        """Return the actions of the calls that recorded neither their outcome nor an inner call between that action and the crash."""
+        return [
+            action
+            for count, run_id, path, action in self._actions
+            if not any(run == run_id and later.startswith(path) for run, later in self._records[count:])
+        ]
+
+    def _start(self, store: InMemoryCheckpointStore) -> Coordinator:
+        self._has_restarted = self.has_crashed
+        return self._make_coordinator(store)
 
     def _written(self, entry: AppendEntry) -> None:
         records = _journal_records(entry)
         self._calls += _finished(records)
+        if not self.has_crashed:
+            self._records += [(entry.run_id, record.path) for record in records]
         for record in records:
             self._running_effects.discard((entry.run_id, record.id))
             if record.kind == "effect" and record.stage == "began":

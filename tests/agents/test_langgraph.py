@@ -48,7 +48,7 @@ from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
-from agentraft_ray.testing.replay import check_replay
+from agentraft_ray.testing.replay import SideEffects, check_replay
 from agentraft_ray.verifier import CallableVerifier
 from tests.certificates import one_authority  # noqa: F401 - a fixture
 
@@ -57,7 +57,7 @@ BUSY = Reply(status=429, message="Rate limit reached.")
 TOKENS = 150  # of each reply
 CARD = "4111 1111 1111 1111"
 
-actions: list[Any] = []
+actions = SideEffects()
 
 
 def calls(name: str, *arguments: dict[str, Any]) -> Reply:

@@ -25,13 +25,13 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing._crashes import CrashingHost
-from agentraft_ray.testing.replay import check_replay, interrupt_at_call
+from agentraft_ray.testing.replay import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.openai_backend import TOKENS, Asked, Backend, Say, steps
 
 APIS = pytest.mark.parametrize("api", ["responses", "chat"])
 NO_TRACING = RunConfig(tracing_disabled=True)
-actions: list[Any] = []
+actions = SideEffects()
 
 
 @pytest.fixture(autouse=True)

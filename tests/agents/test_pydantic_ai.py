@@ -34,7 +34,7 @@ from pydantic_ai.usage import UsageLimits
 from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.testing import check_replay
+from agentraft_ray.testing import SideEffects, check_replay
 from agentraft_ray.testing.model_server import ModelServer
 from agentraft_ray.testing.model_server import Reply as HttpReply
 from agentraft_ray.verifier._prices import Price
@@ -61,7 +61,7 @@ class Deps:
 @pytest.fixture
 def log() -> list[Any]:
     """The requests of all models, and the actions of tools and hooks."""
-    return []
+    return SideEffects()
 
 
 def calls(*names: str) -> list[tuple[str, dict[str, Any]]]:

@@ -37,7 +37,7 @@ from agentraft_ray.agents import current_step, strands
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.model_server import Reply
-from agentraft_ray.testing.replay import check_replay, interrupt_at_call
+from agentraft_ray.testing.replay import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.strands_provider import CLAUDE, TOKENS, Provider, Says, calls
 from tests.certificates import one_authority  # noqa: F401 - a fixture
@@ -48,7 +48,7 @@ DONE = Says("Done.")
 TOO_LONG = Reply(status=400, message="Input is too long for requested model.")
 PRICES = {"claude-sonnet-4": Price(input=3, output=15), "gpt-4o-mini": Price(input=1, output=2)}
 
-actions: list[Any] = []
+actions = SideEffects()
 
 
 @pytest.fixture

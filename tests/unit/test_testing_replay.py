@@ -11,7 +11,7 @@ import pytest
 from agentraft_ray import Limits, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing import check_replay, interrupt_at_call
+from agentraft_ray.testing import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.testing._crashes import MakeCoordinator
 
 TASK = Task("Order a lamp")
@@ -143,3 +143,46 @@ async def test_check_needs_a_successful_run_with_calls() -> None:
         await check_replay(coordinator_for(ask), TASK)
     with pytest.raises(AssertionError, match="at least one call"):
         await check_replay(coordinator_for(lambda ctx: "A lamp."), TASK)
+
+
+def overlapping_calls(log: list[str], *, is_careless: bool = False) -> StepFunction:
+    """Return a step whose slow call is always in flight when its quick call is recorded."""
+
+    async def step(ctx: StepContext) -> str:
+        has_started, is_recorded = asyncio.Event(), asyncio.Event()
+
+        async def slow() -> None:
+            log.append("read")
+            has_started.set()
+            await is_recorded.wait()
+
+        async def quick() -> None:
+            if is_careless:
+                log.append("read")
+            await ctx.call(has_started.wait, name="quick")
+            is_recorded.set()
+
+        await asyncio.gather(ctx.call(slow, name="slow"), quick())
+        return "done"
+
+    return step
+
+
+async def test_only_a_call_in_flight_may_repeat_its_side_effects() -> None:
+    plain, log = list[str](), SideEffects()
+    with pytest.raises(AssertionError, match="extra side effects: 'read'"):
+        await check_replay(coordinator_for(overlapping_calls(plain)), TASK, side_effects=plain)
+    await check_replay(coordinator_for(overlapping_calls(log)), TASK, side_effects=log)
+    with pytest.raises(AssertionError, match=r"call 1 \(quick\):\s+extra side effects: 'read'$"):
+        await check_replay(coordinator_for(overlapping_calls(log, is_careless=True)), TASK, side_effects=log)
+
+
+async def test_recorded_call_may_not_repeat_its_side_effects() -> None:
+    log, numbers = SideEffects(), itertools.count()
+
+    async def step(ctx: StepContext) -> str:
+        await ctx.call(lambda _: log.append("read"), next(numbers), name="read")
+        return "done"
+
+    with pytest.raises(AssertionError, match="extra side effects: 'read'"):
+        await check_replay(coordinator_for(step, limits=Limits(replay_idle_s=0.05)), TASK, side_effects=log)
