@@ -15,7 +15,7 @@ from agentraft_ray.verifier import LLMVerifier
 pytestmark = pytest.mark.ray
 
 PAUSE_S = 2.0
-SOON_S = 0.2  # the others look again 1 to 2 s after the one that tries
+PROBE_S = 0.5  # how long the server takes to answer the probe
 CITIES = ("Rome", "Oslo", "Kyiv", "Bern", "Riga")
 
 
@@ -23,9 +23,10 @@ async def test_runs_wait_for_a_provider_that_limits_us_and_go_on(cluster: Cluste
     asked: list[tuple[float, str]] = []  # (when, about which city)
 
     def script(request: Asked) -> Reply:
-        is_first = not asked
         asked.append((time.monotonic(), next(city for city in CITIES if f"A draft about {city}." in request.user)))
-        return Reply(status=429, headers={"retry-after": str(PAUSE_S)}) if is_first else Reply(verdict=PASS)
+        if len(asked) == 1:
+            return Reply(status=429, headers={"retry-after": str(PAUSE_S)})
+        return Reply(verdict=PASS, delay_s=PROBE_S if len(asked) == 2 else 0)
 
     def draft(ctx: StepContext) -> str:
         return f"A draft about {ctx.task.goal}."
@@ -43,7 +44,7 @@ async def test_runs_wait_for_a_provider_that_limits_us_and_go_on(cluster: Cluste
     assert [result.steps[0].attempts for result in results] == [1] * len(CITIES)
     (limited_at, limited), (tried_at, _), *others = asked
     assert limited == CITIES[0]
-    assert tried_at - limited_at >= PAUSE_S, asked  # nothing was sent while the provider wanted a rest,
-    assert all(at - tried_at >= SOON_S for at, _ in others), asked  # one request tried whether it is back, the others followed
+    assert tried_at - limited_at >= PAUSE_S, asked  # nothing was sent while the provider asked for a pause,
+    assert all(at - tried_at >= PROBE_S for at, _ in others), asked  # or while the probe was in flight.
     # A verdict that is lost on its way is asked for again, so how often each was asked for is no promise.
     assert {city for _, city in asked[1:]} == set(CITIES), asked
