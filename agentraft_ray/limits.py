@@ -67,7 +67,7 @@ class Budget:
 class FreshCalibration:
     """The requirements for the calibration of a model that may judge HIGH steps; see `wrap(require_calibration=)`.
 
-    `min_recall` is what the lower bound of the measured recall must reach.
+    `min_cases` and `min_recall` apply to each HIGH step. The lower bound of the measured recall must reach `min_recall`.
     """
 
     max_age_days: float = 30.0

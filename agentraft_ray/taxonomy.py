@@ -267,6 +267,8 @@ class VerificationResult:
 
     `is_fact` of a rejection: no judge and no person could see it otherwise (a field is missing, a sum is wrong). All other rejections
     are opinions: a step that insists on what was rejected goes to a person, who may let it pass.
+
+    `score` is how suspect the output is, from 0 to 1, for calibration. By default it is ``1 - confidence`` for a pass, else `confidence`.
     """
 
     passed: bool
@@ -286,6 +288,7 @@ class VerificationResult:
     short_of: str = ""
     approval: str = field(default="", repr=False)
     is_fact: bool = False
+    score: float | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.kind is None:

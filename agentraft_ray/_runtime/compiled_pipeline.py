@@ -45,10 +45,7 @@ _MAX_INLINE_BYTES = 64 * 1024  # a larger output is stored as a blob, and its re
 _VERIFIER_HOLD_S = 5.0  # a step waits through a shorter pause of its verifier without a record in the log
 _NO_VERDICT = VerificationResult.fault("there was no verdict yet")
 _warned: set[str] = set()
-_HOW_TO_MEASURE = (
-    "measure it with `python -m agentraft_ray.verifier.calibration CASES --out FILE`, and pass"
-    " LLMVerifier(calibration=Calibration.load(FILE))"
-)
+_HOW_TO_MEASURE = "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
 
 
 @dataclass(frozen=True)
@@ -149,7 +146,7 @@ class CompiledPipeline:
         """Why the verifier may not judge a step at `now`; None if it may."""
         if self.calibrated is None or self.pipeline.step_at(step).criticality is not Criticality.HIGH:
             return None
-        return _lack(self.verifier_of(step), self.calibrated, now)
+        return _lack(self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now)
 
     @cached_property
     def output_types(self) -> list[OutputType]:
@@ -274,16 +271,16 @@ def budget_spec(budget: Budget) -> BudgetSpec:
 
 
 def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) -> None:
-    for verifier in high.values():
-        lack = _lack(verifier, wanted, time.time())
+    for step, verifier in high.items():
+        lack = _lack(verifier, step, wanted, time.time())
         if lack is not None:
             raise InvalidConfig(f"HIGH steps ({_some(high)}) are to be judged by calibrated models only: {lack}")
 
 
-def _lack(verifier: Verifier, wanted: FreshCalibration, now: float) -> str | None:
+def _lack(verifier: Verifier, step: str, wanted: FreshCalibration, now: float) -> str | None:
     """What the calibrations of a verifier lack, in words that say what to do."""
     for calibration in verifier.calibrations(Criticality.HIGH):
-        flaw = f"{verifier.name} has a model without one" if calibration is None else calibration.flaw(wanted, now)
+        flaw = f"{verifier.name} has a model without one" if calibration is None else calibration.flaw(wanted, step, now)
         if flaw is not None:
             who = "" if calibration is None else f"the calibration of {calibration.verifier} "
             return f"{who}{flaw}; {_HOW_TO_MEASURE}"

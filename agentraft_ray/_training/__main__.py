@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from agentraft_ray._training import calibrate
 from agentraft_ray._training.cases import label_case, replay, review, show_cases, write_logged_cases
 from agentraft_ray._training.finetune import BASE, Settings, finetune
 from agentraft_ray._training.guard_replay import replay_chats
@@ -22,11 +23,10 @@ Find outputs that were judged wrongly, label them, and make a judge of the label
 Examples:
   agentraft verifier logs --out cases.jsonl
   agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
+  agentraft verifier calibrate cases.jsonl --verifier app:verifier --max-false-alarm-rate 0.1 --out calibration.json
   agentraft verifier replay --chats chats.jsonl --guard app:guard
 """
 _SETTINGS = "Encrypted logs are read with the key of the settings (AGENTRAFT_ENCRYPTION_KEY); `agentraft config` shows them."
-_VERDICTS = {"log:committed", "log:rejected", "log:rolled-back"}
-"""The origins of labels by verifiers, not people."""
 
 
 def main(words: list[str] | None = None) -> int:
@@ -83,6 +83,9 @@ def _parser() -> argparse.ArgumentParser:
     verb.add_argument("--attempt", type=int, help="the attempt that made it (default: the last one)")
     verb.set_defaults(run_command=label_case)
 
+    verb = verbs.add_parser("calibrate", help="measure a verifier, and set a threshold for each step", parents=[stored], epilog=_SETTINGS)
+    calibrate.add_arguments(verb)
+
     verb = verbs.add_parser(
         "train",
         help="fine-tune a model on hundreds of labels, on a GPU",
@@ -120,7 +123,7 @@ def _train(asked: argparse.Namespace) -> None:
 def _labelled(asked: argparse.Namespace) -> list[LabelledCase]:
     """The cases that people have labelled or decided about; all of them with --trust-verifiers."""
     cases = [case for file in asked.cases for case in read_cases(file)]
-    trusted = [case for case in cases if asked.trust_verifiers or case.origin not in _VERDICTS]
+    trusted = [case for case in cases if asked.trust_verifiers or case.is_reviewed]
     if len(trusted) < len(cases):
         print(f"{len(cases) - len(trusted)} outputs that only a verifier has judged were left out; --trust-verifiers counts them, too")
     return trusted

@@ -43,6 +43,7 @@ from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import Command, PruneReport, RunMeta, RunStore, prune
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
+from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._scoreboard import StoreScores
@@ -76,6 +77,7 @@ from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.result import Commits, RunResult, result_of
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier.calibration import LabelledCase
 
 __all__ = ["Client"]
 
@@ -257,6 +259,17 @@ class Client:
         """The rejected outputs of a run that were kept (`wrap(keep_rejected=True)`), each with its verdict: the last 100, oldest first."""
         await refuse_absent(self.logs, check_run_id(run_id))
         return await rejected_outputs(self.logs, (await self._current(run_id)).state)
+
+    async def labelled_cases(self, run_ids: Sequence[str] | None = None, *, trust_verifiers: bool = False) -> list[LabelledCase]:
+        """Return the outputs that humans approved or denied, as cases for `Calibration.measure`.
+
+        Args:
+            run_ids: The runs to read. By default, all finished runs.
+            trust_verifiers: Also return outputs that only a verifier passed or rejected. These labels repeat that verifier's errors.
+        """
+        run_ids = await self.store.finished_runs() if run_ids is None else run_ids
+        cases = [case for run_id in run_ids for case in await cases_of_run(self.logs, check_run_id(run_id))]
+        return [case for case in cases if trust_verifiers or case.is_reviewed]
 
     async def events(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:
         """The events of a run as its log has them now; see `Coordinator.events`."""

@@ -58,13 +58,17 @@ def _measured(score: VerifierScore, calibration: Calibration | None, is_complete
         return MeasuredScore(**words)
     return MeasuredScore(
         **words,
-        recall=_share(calibration.recall),
-        false_positives=_share(calibration.false_positives),
+        recall=_share([step.recall for step in calibration.steps.values()]),
+        # Right outputs that set a threshold do not estimate its false alarms.
+        false_positives=_share([step.false_alarms for step in calibration.steps.values() if step.threshold is None]),
         measured_at=calibration.measured_at.timestamp(),
     )
 
 
-def _share(share: Proportion) -> ShareView | None:
+def _share(steps: list[Proportion]) -> ShareView | None:
+    """Pool the shares of several steps. Steps of one run are not independent, so the interval uses the largest step's groups."""
+    groups = max((step.groups or step.of for step in steps), default=0)
+    share = Proportion(sum(step.count for step in steps), sum(step.of for step in steps), groups)
     return None if share.rate is None else ShareView(share.rate, share.low, share.high, share.of)
 
 

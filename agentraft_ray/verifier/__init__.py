@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier._quoting import offending_values
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
-    from agentraft_ray.verifier.calibration import Calibration, LabelledCase, Proportion, read_cases
+    from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase, Proportion, read_cases
     from agentraft_ray.verifier.callable import CallableVerifier
     from agentraft_ray.verifier.completeness import CompletenessVerifier
     from agentraft_ray.verifier.completion import CompletionVerifier
@@ -31,7 +31,7 @@ else:
         __name__,
         {
             "base": "Spending Verifier VerifyInput",
-            "calibration": "Calibration LabelledCase Proportion read_cases",
+            "calibration": "CalibratedVerifier Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completeness": "CompletenessVerifier",
             "completion": "CompletionVerifier",
@@ -57,6 +57,7 @@ __all__ = [
     "PROMPT_VERSION",
     "AllOf",
     "CachedVerifier",
+    "CalibratedVerifier",
     "Calibration",
     "CallableVerifier",
     "CompletenessVerifier",

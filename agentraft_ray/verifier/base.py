@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overloa
 from agentraft_ray._blocking import in_thread, user_threads
 from agentraft_ray._outages import outage_of
 from agentraft_ray._tracebacks import described, text_of
-from agentraft_ray.errors import BudgetExhausted, InvalidConfig
+from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import FREE, Allowance, Cost, ErrorType, FaultKind, VerdictKind, VerificationResult, VerifierFault
@@ -177,8 +177,8 @@ class CalibrationSummary(Protocol):
     def verifier(self) -> str:
         """The name of the verifier."""
 
-    def flaw(self, wanted: FreshCalibration, now: float) -> str | None:
-        """What it lacks of what is `wanted` at the time `now` (seconds since the epoch), or None."""
+    def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
+        """Return the requirement that the calibration of `step` misses at `now` (seconds since the epoch), or None."""
 
 
 @dataclass(frozen=True)
@@ -407,18 +407,9 @@ class Verifier(ABC):
         return not self.uses_model(criticality)
 
     @settable
-    def pass_threshold(self) -> float | None:
-        """The confidence under which it turns a pass into a rejection; None if it has no such setting."""
-        return None
-
-    def at_threshold(self, threshold: float) -> Verifier:
-        """The same verifier with this `pass_threshold`, not calibrated. Raises InvalidConfig where it has none."""
-        raise InvalidConfig(f"{self.name} has no threshold that could be chosen; measure it without a false-positive rate")
-
-    @settable
-    def uncalibrated(self) -> Verifier:
-        """The same verifier without its calibration: what a calibration is bound to."""
-        return self
+    def has_score(self) -> bool:
+        """Whether a calibrated threshold may overrule its verdicts. False for panels, which skip members after a rejection."""
+        return True
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         """The calibrations of all models that may decide about a step of this criticality; None for one that has none."""
@@ -521,6 +512,8 @@ def flaw_of(verdict: object) -> str | None:
         return f"a verdict that contradicts itself: passed={verdict.passed}, kind={verdict.kind}, error_type={verdict.error_type}"
     if not 0.0 <= verdict.confidence <= 1.0:
         return f"a confidence of {verdict.confidence}, which is not in [0, 1]"
+    if verdict.score is not None and not 0.0 <= verdict.score <= 1.0:
+        return f"a score of {verdict.score}, which is not in [0, 1]"
     return None
 
 

@@ -87,6 +87,10 @@ class QuorumVerifier(Verifier):
     def identity(self) -> str:
         return f"{self._name}({self._rule}, k={self._k}, [{', '.join(member.identity for member in self._members)}])"
 
+    @property
+    def has_score(self) -> bool:
+        return False
+
     def uses_model(self, criticality: Criticality) -> bool:
         return any(member.uses_model(criticality) for member in self._members)
 
@@ -286,6 +290,10 @@ class StepVerifier(Verifier):
         general, own = self._both
         return f"{general.identity}+{_OWN}{own.identity}"
 
+    @property
+    def has_score(self) -> bool:
+        return False
+
     def uses_model(self, criticality: Criticality) -> bool:
         return any(one.uses_model(criticality) for one in self._both)
 
@@ -441,15 +449,8 @@ class CachedVerifier(Verifier):
         return self._verifier.is_cheap(criticality)
 
     @property
-    def pass_threshold(self) -> float | None:
-        return self._verifier.pass_threshold
-
-    def at_threshold(self, threshold: float) -> Verifier:
-        return self._verifier.at_threshold(threshold)
-
-    @property
-    def uncalibrated(self) -> Verifier:
-        return self._verifier.uncalibrated
+    def has_score(self) -> bool:
+        return self._verifier.has_score
 
     def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
         return self._verifier.calibrations(criticality)

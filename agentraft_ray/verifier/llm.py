@@ -49,7 +49,6 @@ from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
-from agentraft_ray.verifier.calibration import Calibration
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
@@ -78,8 +77,7 @@ class LLMVerifier(ThresholdVerifier):
     `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of the verifier's identity. It is trusted,
     so do not build it from the input of a run.
 
-    With a `calibration`, which must be of exactly this verifier, its threshold replaces `pass_threshold`. `prices` are your own, by
-    model; other prices come from the package genai-prices (extra ``prices``), and without either they are unknown.
+    `prices` are your own, by model. Other prices come from the package genai-prices (extra ``prices``), or else are unknown.
 
     Raises InvalidConfig for settings out of range, VerifierUnavailable when there is neither a provider nor a `complete_fn`.
     """
@@ -98,7 +96,6 @@ class LLMVerifier(ThresholdVerifier):
         base_url: str | None = None,
         limits: ProviderLimits | None = None,
         rubric: str = "",
-        calibration: Calibration | None = None,
         prices: PriceTable | None = None,
         context_chars: int = CONTEXT_CHARS_MAX,
         window_chars: int = 24_000,
@@ -137,7 +134,7 @@ class LLMVerifier(ThresholdVerifier):
         if complete_fn is None:
             answer_tokens = self._config.output_token_limit(traits_of(provider, self.model, compatible=base_url is not None))
         self._billing = Billing(provider, self.model, answer_tokens, prices, base_url)
-        self._set_threshold(None if pass_threshold == DEFAULT_THRESHOLD else pass_threshold, calibration)
+        self._set_threshold(pass_threshold)
 
     @classmethod
     def bedrock(cls, model: str | None = None, *, region: str | None = None, **options: Any) -> Self:
@@ -167,8 +164,7 @@ class LLMVerifier(ThresholdVerifier):
     def identity(self) -> str:
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, max_tokens={self._max_tokens},"
-            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}{self._rubric}"
-            f"{f', calibration={self.calibration.version}' if self.calibration else ''})"
+            f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}{self._rubric})"
         )
 
     def missing(self) -> tuple[str, ...]:
@@ -191,7 +187,6 @@ class LLMVerifier(ThresholdVerifier):
         facts: dict[str, Any] = {
             "verifier": self.name,
             "prompt": PROMPT_VERSION,
-            "calibration": self.calibration.version if self.calibration else "",
         }
         if len(parts) > self._max_windows:
             reasoning = f"the output makes {len(parts)} windows, more than max_windows={self._max_windows}; split the step or raise it"
@@ -207,6 +202,8 @@ class LLMVerifier(ThresholdVerifier):
             facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
             if not isinstance(judgement, Judgement) or self._rejects(judgement):
                 where = (f"window {number} of {len(parts)}",) * (len(parts) > 1)
+                if number < len(parts):
+                    facts["score"] = 1.0  # a calibrated threshold must not pass windows that were never read
                 return self._not_passed(judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)})
             lowest = min(lowest, judgement.confidence)
             said.append(judgement.reasoning)
@@ -274,6 +271,7 @@ class LLMVerifier(ThresholdVerifier):
             return VerificationResult(False, error_type, 0.0, reasoning=judgement.reason, kind=VerdictKind.FAULT, failure=failure, **facts)
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
+            facts.setdefault("score", 1.0 - judgement.confidence)
             reasoning = f"passed with a confidence of {judgement.confidence}, under {self._threshold}. {judgement.reasoning}"
             return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:MAX_HINT_CHARS], **facts)
         return VerificationResult.fail(

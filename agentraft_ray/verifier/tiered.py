@@ -65,6 +65,10 @@ class TieredVerifier(Verifier):
         )
         return f"tiered({tiers}, borderline_below={self._borderline_below}, on_fault={self._on_fault})"
 
+    @property
+    def has_score(self) -> bool:
+        return False
+
     def uses_model(self, criticality: Criticality) -> bool:
         return any(tier.uses_model(criticality) for tier in (self.l1, *self._above(criticality)))
 

@@ -14,7 +14,7 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Allowance, VerdictKind
-from agentraft_ray.verifier import CachedVerifier, QuorumVerifier
+from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
 from tests.unit.judges import Model, judge, says
@@ -108,6 +108,17 @@ async def test_a_run_books_what_its_verdicts_cost_and_its_certificates_say_so(cl
     assert (result.steps[0].verification.cost.tokens, result.steps[0].cost.tokens) == (1_010, 1_010)
     assert (await cluster.state("run")).cost.usd == pytest.approx(0.33)
     await cluster.check("run")
+
+
+@server
+async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) -> None:
+    cases = [LabelledCase.of(f"right {n}", step="a") for n in range(9)]
+    calibration = await Calibration.measure(judge(Model(says(confidence=0.9))), cases, max_false_alarm_rate=0.1)
+    client, model = await cluster.client(), Model(says(confidence=0.8), says(confidence=0.9))
+    result = await client.run(client.host([step("a")], CalibratedVerifier(judge(model), calibration)), "run")
+    assert (result.success, model.asked) == (True, 2)
+    assert result.steps[0].verification is not None
+    assert result.steps[0].verification.calibration == calibration.version
 
 
 @server

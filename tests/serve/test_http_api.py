@@ -38,7 +38,7 @@ from agentraft_ray.serve._guard import Rates
 from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
-from agentraft_ray.verifier import Calibration, CallableVerifier, LabelledCase
+from agentraft_ray.verifier import CalibratedVerifier, Calibration, CallableVerifier, LabelledCase
 from tests.serve.served import BOSS, HERE, LIMITS, READER, SENDER, TOKENS, frames_of, gate, memo, served
 
 
@@ -664,20 +664,20 @@ async def test_the_board_of_verifiers_has_the_recall_that_their_calibrations_mea
         said = {"verdict": "HALLUCINATION" if "made up" in judged else "PASS", "confidence": 0.9, "hint": "", "reasoning": ""}
         return json.dumps(said)
 
-    cases = [LabelledCase.of(f"plain {number}", "NONE", goal="g") for number in range(4)]
-    cases += [LabelledCase.of(f"{words} {number}", "HALLUCINATION", goal="g") for number in range(2) for words in ("made up", "hidden")]
+    cases = [LabelledCase.of(f"plain {number}", "NONE", step="say") for number in range(4)]
+    cases += [LabelledCase.of(f"{words} {number}", "HALLUCINATION", step="say") for number in range(2) for words in ("made up", "hidden")]
     calibration = await Calibration.measure(LLMVerifier(complete_fn=model), cases)
     calibration.save(tmp_path / "calibration.json")
     async with served(calibrations=(tmp_path / "calibration.json",)) as server:
         pipeline = Pipeline([Step("say", lambda ctx: "made up" if not ctx.is_retry else "plain")], name="judged")
-        judge = LLMVerifier(complete_fn=model, calibration=calibration)
+        judge = CalibratedVerifier(LLMVerifier(complete_fn=model), calibration)
         await wrap(pipeline, verifier=judge, store=server.services.client.store, limits=LIMITS).run(Task("g"))  # type: ignore[arg-type]
         [score] = (await server.client.get("/v1/verifiers")).json()
     assert (score["judged"], score["by_class"], score["calibration"]) == (2, {"HALLUCINATION": 1}, calibration.version)
     assert (score["recall"]["rate"], score["recall"]["cases"]) == (0.5, 4)
     assert score["recall"]["low"] < 0.5 < score["recall"]["high"]
     assert score["false_positives"]["rate"] == 0.0
-    with pytest.raises(InvalidConfig, match="no calibration that can be read"):
+    with pytest.raises(InvalidConfig, match="must be a calibration file"):
         async with served(calibrations=(tmp_path / "none.json",)):
             pass
 

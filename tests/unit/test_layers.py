@@ -87,7 +87,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "cli": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve"},
     "__main__": frozenset({"cli"}),
     # A program beside the library: nothing imports it.
-    "training": _TOP | {"api", "coordinator", "__init__", "actors", "cluster"},
+    "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
 }
 
 ANYWHERE = {"msgspec"}

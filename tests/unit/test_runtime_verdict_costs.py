@@ -31,7 +31,7 @@ from agentraft_ray import (
 from agentraft_ray._protocol.records import StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier import CachedVerifier, Calibration, LabelledCase, QuorumVerifier
+from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.unit.judges import Model, judge, says
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -235,7 +235,7 @@ async def test_a_verdict_about_a_suspect_keeps_within_the_budget_too() -> None:
 
 
 async def calibration(model: Model, *, days_ago: float = 0.0) -> Calibration:
-    cases = [LabelledCase.of(f"{n}") for n in range(10)] + [LabelledCase.of(f"{n}", "FORMAT") for n in range(10, 20)]
+    cases = [LabelledCase.of(f"{n}", step="a") for n in range(10)] + [LabelledCase.of(f"{n}", "FORMAT", step="a") for n in range(10, 20)]
     made = await Calibration.measure(judge(model), cases)
     return replace(made, measured_at=datetime.now(UTC) - timedelta(days=days_ago))
 
@@ -246,7 +246,7 @@ FRESH = FreshCalibration(max_age_days=30, min_cases=20)
 
 async def test_high_steps_run_with_a_fresh_calibration_whose_version_is_in_the_certificate() -> None:
     made = await calibration(Model())
-    verifier = TieredVerifier(l3=judge(Model(), calibration=made))
+    verifier = TieredVerifier(l3=CalibratedVerifier(judge(Model()), made))
     result = await run(HIGH, verifier, require_calibration=FRESH)
     assert result.success
     assert result.steps[0].verification is not None
@@ -257,12 +257,13 @@ async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> Non
     old, few = await calibration(Model(), days_ago=31), replace(FRESH, min_cases=21)
     for verifier, wanted, lack in (
         (judge(Model()), FRESH, "has a model without one"),
-        (judge(Model(), calibration=old), FRESH, "within the last 30 days"),
-        (judge(Model(), calibration=await calibration(Model())), few, "20 cases, fewer than 21"),
+        (CalibratedVerifier(judge(Model()), replace(old, steps={"b": old.steps["a"]})), FRESH, "does not cover step 'a'"),
+        (CalibratedVerifier(judge(Model()), old), FRESH, "within the last 30 days"),
+        (CalibratedVerifier(judge(Model()), await calibration(Model())), few, "20 cases, fewer than 21"),
     ):
         with pytest.raises(InvalidConfig, match=lack) as refused:
             wrap(Pipeline(HIGH), verifier=TieredVerifier(l3=verifier), store="memory", require_calibration=wanted)
-        assert "python -m agentraft_ray.verifier.calibration" in str(refused.value)
+        assert "agentraft verifier calibrate" in str(refused.value)
     with pytest.raises(InvalidConfig, match="rules alone"):
         wrap(Pipeline(HIGH), verifier=TieredVerifier(), store="memory", require_calibration=FRESH)
 
@@ -270,14 +271,14 @@ async def test_without_a_fresh_one_wrap_refuses_and_says_how_to_measure() -> Non
 async def test_lower_steps_need_none_and_every_tier_that_may_judge_high_ones_does() -> None:
     assert (await run([Step("a", text)], judge(Model()), require_calibration=FRESH)).success
     made = await calibration(Model())
-    tiers = TieredVerifier(l2=judge(Model()), l3=judge(Model(), calibration=made))
+    tiers = TieredVerifier(l2=judge(Model()), l3=CalibratedVerifier(judge(Model()), made))
     with pytest.raises(InvalidConfig, match="calibrated models only"):  # L2 gives second opinions about HIGH steps too
         await run(HIGH, tiers, require_calibration=FRESH)
 
 
 async def test_one_that_becomes_too_old_while_runs_continue_lets_no_high_step_pass(monkeypatch: pytest.MonkeyPatch) -> None:
     model = Model()
-    verifier = judge(model, calibration=await calibration(Model()))
+    verifier = CalibratedVerifier(judge(model), await calibration(Model()))
     coordinator = wrap(Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH)
     now = time.time
     monkeypatch.setattr("agentraft_ray._runtime.judging.time.time", lambda: now() + 31 * 24 * 3600)

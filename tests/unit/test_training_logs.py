@@ -10,14 +10,18 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, wrap
-from agentraft_ray._training.cases import finished_cases
-from agentraft_ray.verifier import Calibration, CallableVerifier, VerifyInput, read_cases
+from agentraft_ray.client import Client
+from agentraft_ray.verifier import Calibration, CallableVerifier, LabelledCase, VerifyInput, read_cases
 from agentraft_ray.verifier._prompt import request_text
 from agentraft_ray.verifier.calibration._cases import write_cases
 
 
+async def all_cases(store: InMemoryCheckpointStore) -> list[LabelledCase]:
+    return await Client(store).labelled_cases(trust_verifiers=True)
+
+
 async def cases_in(store: InMemoryCheckpointStore) -> list[tuple[str, str, str]]:
-    return [(case.request.output, str(case.expected), case.origin) async for case in finished_cases(store)]
+    return [(case.request.output, str(case.expected), case.origin) for case in await all_cases(store)]
 
 
 def nobody_in_rome(request: VerifyInput) -> VerificationResult:
@@ -51,7 +55,7 @@ async def test_a_case_shows_what_its_verifier_was_shown() -> None:
 
     steps = [Step("a", lambda ctx: "1"), Step("b", lambda ctx: "2", after=()), Step("c", lambda ctx: "3", after=["b"])]
     assert (await wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store).run(Task("Do", id="r"))).success
-    asked = {case.request.step.name: request_text(case.request) async for case in finished_cases(store)}
+    asked = {case.request.step.name: request_text(case.request) for case in await all_cases(store)}
     assert shown["c"] == ["b"]
     assert asked["c"] == "Do\nb: 2"
 
@@ -95,7 +99,7 @@ async def test_outputs_about_which_judges_were_unsure_or_disagreed_are_in_doubt(
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     await coordinator.deny("r", "send", by="ann")
     assert (await coordinator.resume("r")).status == "failed"  # it writes the same again
-    doubts = {case.request.output: case.doubt async for case in finished_cases(store)}
+    doubts = {case.request.output: case.doubt for case in await all_cases(store)}
     assert doubts == {
         "in Rome": "known said pass, known reject",
         "in Oslo": "",
@@ -110,7 +114,7 @@ async def test_what_is_asked_after_other_outputs_is_another_request() -> None:
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(lambda request: VerificationResult.ok()), store=store)
     for name in ("one", "two", "three"):
         assert (await coordinator.run(Task("Read it. Say what it is.", id=name))).success
-    first, second, third = [case.group async for case in finished_cases(store) if case.request.step.name == "write"]
+    first, second, third = [case.group for case in await all_cases(store) if case.request.step.name == "write"]
     assert first != second
     assert second == third
 
@@ -127,7 +131,7 @@ async def test_outputs_of_any_kind_are_cases_that_a_file_can_hold(tmp_path: Path
     store, steps = InMemoryCheckpointStore(), [Step("make", lambda ctx: kinds), Step("read", lambda ctx: "read")]
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(lambda request: True), store=store)
     assert (await coordinator.run(Task("Do", {"by": date(2026, 3, 2)}))).success
-    write_cases(tmp_path / "cases.jsonl", [case async for case in finished_cases(store)])
+    write_cases(tmp_path / "cases.jsonl", await all_cases(store))
     made, read = read_cases(tmp_path / "cases.jsonl")
     assert made.request.output["eur"] == 1.1
     assert made.request.output["day"].startswith("2026-03-01")
@@ -155,6 +159,6 @@ async def test_a_verifier_of_instances_judges_cases_as_it_judged_the_runs(tmp_pa
     store, judge = InMemoryCheckpointStore(), CallableVerifier(is_priced)
     steps = [Step("read", read), Step("write", lambda ctx: f"We pay {ctx.outputs['read'].number}")]
     assert (await wrap(Pipeline(steps), verifier=judge, store=store, keep_rejected=True).run(Task("Do"))).success
-    write_cases(tmp_path / "cases.jsonl", [case async for case in finished_cases(store)])
+    write_cases(tmp_path / "cases.jsonl", await all_cases(store))
     measured = await Calibration.measure(judge, read_cases(tmp_path / "cases.jsonl"))
-    assert (measured.recall.rate, measured.false_positives.rate, measured.unanswered) == (1.0, 0.0, 0)
+    assert [(step.recall.rate, step.false_alarms.rate, step.faults) for step in measured.steps.values()] == [(1, 0, 0), (None, 0, 0)]

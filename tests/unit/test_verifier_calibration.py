@@ -1,72 +1,81 @@
-"""Calibration: what is measured, on what, with what certainty, and of exactly which verifier."""
+"""Calibration: intervals, conformal thresholds, the calibrated verifier, its file and its command."""
 
 from __future__ import annotations
 
 import asyncio
-import errno
 import json
-import math
+import pickle
 import random
-import re
-import subprocess
-import sys
-from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+import statistics
+from collections.abc import Iterable
+from datetime import timedelta
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
+from agentraft_ray._training.__main__ import main
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import (
+    AllOf,
     CachedVerifier,
+    CalibratedVerifier,
     Calibration,
     CallableVerifier,
     LabelledCase,
     LLMVerifier,
     Proportion,
-    QuorumVerifier,
     RulesVerifier,
     TieredVerifier,
     Verifier,
+    VerifyInput,
     read_cases,
 )
-from agentraft_ray.verifier.calibration.__main__ import main
-from agentraft_ray.verifier.calibration._measurement import best_threshold
+from agentraft_ray.verifier.calibration._cases import write_cases
+from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold, min_examples, score_of
 from tests.unit.judges import Model, judge, request, says
 
-ROOT = Path(__file__).resolve().parents[2]
+_UNSCORED = {
+    "fact": VerificationResult.fail(ErrorType.FORMAT, confidence=0.1, is_fact=True),
+    "abstain": VerificationResult.abstain("unreadable"),
+    "fault": VerificationResult.fault("unavailable"),
+}
 
 
-def case(output: Any, label: ErrorType | str = ErrorType.NONE, **more: Any) -> LabelledCase:
-    return LabelledCase.of(output, label, goal="Describe a city", step_goal="One sentence", **more)
+def score_in_output(request: VerifyInput) -> VerificationResult:
+    """Treat the output as its own score, and reject scores above 0.5."""
+    if isinstance(request.output, str):
+        return _UNSCORED[request.output]
+    if request.output > 0.5:
+        return VerificationResult.fail(ErrorType.CONTRADICTION, confidence=request.output, hint="Own hint.", blame="earlier")
+    return VerificationResult.ok(confidence=1 - request.output)
 
 
-def scored(system: str, user: str) -> str:
-    """A model whose confidence stands in the output: "0.8 ..." passes with 0.8, "no GOAL_DRIFT" is rejected."""
-    shown = user.rpartition(" OUTPUT TO JUDGE\n| ")[2].split()
-    return says(shown[1], 0.9) if shown[0] == "no" else says(confidence=float(shown[0]))
+SCORER = CallableVerifier(score_in_output)
+LOW = [n / 64 for n in range(1, 20)]
+HIGH = [0.5 + score for score in LOW]
 
 
-def cases(right: list[str], wrong: list[str]) -> list[LabelledCase]:
-    return [case(f"{one} r{n}") for n, one in enumerate(right)] + [case(f"{one} w{n}", "GOAL_DRIFT") for n, one in enumerate(wrong)]
+def cases(outputs: Iterable[Any], label: str = "NONE", **more: Any) -> list[LabelledCase]:
+    return [LabelledCase.of(output, label, **more) for output in outputs]
 
 
-def verifier(**options: Any) -> LLMVerifier:
-    return LLMVerifier(complete_fn=scored, **options)
+def measure(some: list[LabelledCase], rate: float | None = 0.1, verifier: Verifier = SCORER, **options: Any) -> Calibration:
+    return asyncio.run(Calibration.measure(verifier, some, max_false_alarm_rate=rate, **options))
 
 
-def measured(of: Verifier | None = None, given: list[LabelledCase] | None = None, **options: Any) -> Calibration:
-    some = given if given is not None else cases(["0.9"] * 8 + ["no INCOMPLETE"] * 2, ["no GOAL_DRIFT"] * 7 + ["no FORMAT", "0.9", "0.4"])
-    return asyncio.run(Calibration.measure(of or verifier(), some, **options))
+def verify(verifier: Verifier, output: Any, step: str = "step") -> VerificationResult:
+    return asyncio.run(verifier.verify(LabelledCase.of(output, step=step).request))
 
 
-# --- intervals and thresholds ------------------------------------------------------------------------------------------------
+# --- intervals ---------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -98,107 +107,134 @@ def test_nothing_measured_could_be_anything() -> None:
     assert (nothing.rate, nothing.low, nothing.high, str(nothing)) == (None, 0.0, 1.0, "no cases")
 
 
-def test_scipy_agrees() -> None:
-    stats = pytest.importorskip("scipy.stats")
-    for count, of in ((3, 17), (0, 5), (199, 200)):
-        interval = stats.binomtest(count, of).proportion_ci(0.95, method="wilson")
-        assert (Proportion(count, of).low, Proportion(count, of).high) == (pytest.approx(interval.low), pytest.approx(interval.high))
+# --- the guarantee -----------------------------------------------------------------------------------------------------------
 
 
-confidences = st.lists(st.none() | st.sampled_from([0.1, 0.25, 0.5, 0.75, 0.9]), min_size=1, max_size=12)
+@given(
+    st.lists(st.lists(st.sampled_from([0.0, 0.1, 0.2, 0.5, 0.9]), min_size=1, max_size=4), min_size=1, max_size=15),
+    st.sampled_from([0.1, 0.2, 0.25, 0.5, 0.9]),
+)
+def test_guarantee_is_exact_with_ties_and_groups(groups: list[list[float]], rate: float) -> None:
+    """Under exchangeability every group is equally likely to be the new one."""
+    thresholds = [conformal_threshold(groups[:n] + groups[n + 1 :], rate) for n in range(len(groups))]
+    stopped = [Fraction(sum(score > limit for score in group), len(group)) for group, limit in zip(groups, thresholds, strict=True)]
+    assert statistics.mean(stopped) <= Fraction(str(rate))
 
 
-@given(confidences, confidences, st.sampled_from([0.0, 0.1, 0.25, 0.5, 1.0]))
-@settings(max_examples=100)
-def test_no_other_threshold_catches_more_within_the_same_false_alarms(
-    right: list[float | None], wrong: list[float | None], rate: float
-) -> None:
-    def rejected(some: list[float | None], threshold: float) -> int:
-        return sum(one is None or one < threshold for one in some)
-
-    allowed = [step / 100 for step in range(101) if rejected(right, step / 100) <= rate * len(right)]
-    if not allowed:
-        with pytest.raises(InvalidConfig, match="no threshold"):
-            best_threshold(right, wrong, rate)
-        return
-    chosen = best_threshold(right, wrong, rate)
-    assert rejected(right, chosen) <= rate * len(right)
-    if max(filter(None, right + wrong), default=0) < 1:
-        reachable = [one for one in allowed if one <= max([one for one in right + wrong if one is not None], default=0.0)]
-        assert rejected(wrong, chosen) >= max(rejected(wrong, one) for one in reachable or [0.0])
+@pytest.mark.parametrize(("size", "expected", "ninth_decile"), [(9, 0.1, 0.23), (19, 0.1, 0.19), (28, 2 / 29, 0.13)])
+def test_simulated_false_alarm_rate(size: int, expected: float, ninth_decile: float) -> None:
+    generator = random.Random(0)  # for uniform scores, the true rate of a threshold is 1 - threshold
+    rates = sorted(1 - conformal_threshold([[generator.random()] for _ in range(size)], 0.1) for _ in range(2_000))
+    assert statistics.fmean(rates) == pytest.approx(expected, abs=0.006)
+    assert rates[1_800] == pytest.approx(ninth_decile, abs=0.015)
 
 
-def test_a_threshold_needs_right_and_wrong_outputs() -> None:
-    for right, wrong in (([], [0.5]), ([0.5], [])):
-        with pytest.raises(InvalidConfig, match="right and wrong"):
-            best_threshold(right, wrong, 0.1)
+async def test_simulated_workflow_keeps_the_rate_with_repeated_requests() -> None:
+    generator, stopped = random.Random(0), []
+    for _ in range(150):
+        some = [case for group in range(10) for case in cases((generator.random() / 2,) * 3, group=str(group))]
+        verifier = CalibratedVerifier(SCORER, await Calibration.measure(SCORER, some, max_false_alarm_rate=0.1))
+        stopped += [not (await verifier.verify(case.request)).passed for case in cases(generator.random() / 2 for _ in range(10))]
+    assert statistics.fmean(stopped) == pytest.approx(1 / 11, abs=0.025)
+
+
+@pytest.mark.parametrize(("rate", "needed"), [(0.5, 1), (0.3, 3), (0.1, 9), (0.05, 19), (0.03, 33), (0.01, 99)])
+def test_minimum_number_of_examples(rate: float, needed: int) -> None:
+    assert min_examples(rate) == needed
+    assert conformal_threshold([[0.5]] * needed, rate) == 0.5
+    assert conformal_threshold([[0.5]] * (needed - 1), rate) == MAX_SCORE
+
+
+def test_rank_has_no_rounding_error() -> None:
+    assert conformal_threshold([[n / 100] for n in range(1, 100)], 0.29) == 0.71
 
 
 # --- measuring ---------------------------------------------------------------------------------------------------------------
 
 
-def test_recall_false_alarms_and_confusion_are_counted() -> None:
-    found = measured()
-    assert (found.recall.count, found.recall.of) == (9, 10)  # 0.4 is under the threshold of 0.5
-    assert (found.false_positives.count, found.false_positives.of) == (2, 10)
-    assert found.confusion == {
-        "GOAL_DRIFT": {"FORMAT": 1, "GOAL_DRIFT": 7, "INCOMPLETE": 1, "pass": 1},
-        "NONE": {"INCOMPLETE": 2, "pass": 8},
-    }
-    assert found.recall_by_class[ErrorType.GOAL_DRIFT] == found.recall
-    assert (found.cases, found.unanswered, found.threshold, found.chosen_on) == (20, 0, 0.5, 0)
+def test_each_step_gets_its_own_threshold() -> None:
+    repeats = [LabelledCase.of(score, step=f"copy[{n}]") for n, score in enumerate(LOW)]
+    found = measure([*repeats, *cases(HIGH, step="rephrase"), *cases(LOW[:4], step="rare")])
+    assert {name: step.threshold for name, step in found.steps.items()} == {"copy": LOW[-2], "rephrase": HIGH[-2]}
+    assert "for 9 different requests, got 4. Label 5 more." in found.skipped["rare"]
+    assert "rare\n  not calibrated" in found.report()
+    verifier = pickle.loads(pickle.dumps(CalibratedVerifier(SCORER, found, error_type=ErrorType.GOAL_DRIFT)))
+    assert verify(verifier, LOW[-2], "copy[99]").passed
+    stricter, lenient, kept = verify(verifier, LOW[-1], "copy"), verify(verifier, 0.6, "rephrase"), verify(verifier, 0.9, "rephrase")
+    assert (stricter.kind, stricter.error_type, bool(stricter.hint)) == (VerdictKind.REJECT, ErrorType.GOAL_DRIFT, True)
+    assert (lenient.kind, lenient.error_type, lenient.hint, lenient.blame) == (VerdictKind.PASS, ErrorType.NONE, None, None)
+    assert (kept.error_type, kept.hint) == (ErrorType.CONTRADICTION, "Own hint.")
+    assert stricter.calibration == lenient.calibration == kept.calibration == found.version
 
 
-def test_a_threshold_is_chosen_on_one_half_and_measured_on_the_other() -> None:
-    rng = random.Random(5)
-    right = [f"{rng.uniform(0.6, 1.0):.3f}" for _ in range(80)]
-    wrong = [f"{rng.uniform(0.3, 0.8):.3f}" for _ in range(80)]
-    found = measured(given=cases(right, wrong), false_positive_rate=0.1)
-    assert found.threshold is not None
-    assert 0.6 < found.threshold < 0.7
-    assert (found.chosen_on, found.cases, found.false_positives.of, found.recall.of) == (80, 80, 40, 40)
-    assert found.false_positives.rate is not None
-    assert found.false_positives.low <= 0.1
-    assert found.recall.rate is not None
-    assert found.recall.rate > 0.5
-    strict = measured(given=cases(right, wrong), false_positive_rate=0.4)
-    assert strict.threshold is not None
-    assert strict.threshold > found.threshold
+def test_uncalibrated_step_keeps_the_own_verdict() -> None:
+    verifier = CalibratedVerifier(SCORER, measure(cases(HIGH)))
+    verdicts = [verify(verifier, score, "other") for score in (0.4, 0.6)]
+    assert [(verdict.passed, verdict.calibration) for verdict in verdicts] == [(True, ""), (False, "")]
 
 
-def test_cases_of_one_group_stay_in_one_half_and_count_as_one_in_the_interval() -> None:
-    given = [case(f"0.9 r{n}", group=f"g{n // 4}") for n in range(40)] + [
-        case(f"0.3 w{n}", "FORMAT", group=f"h{n // 4}") for n in range(40)
-    ]
-    found = measured(given=given, false_positive_rate=0.0)
-    assert (found.cases, found.groups) == (40, {"FORMAT": 5, "NONE": 5})
-    assert found.recall.low == Proportion(5, 5).low
+@pytest.mark.parametrize("output", _UNSCORED)
+def test_threshold_never_overrules_unscored_verdicts(output: str) -> None:
+    assert verify(CalibratedVerifier(SCORER, measure(cases(HIGH))), output).kind is _UNSCORED[output].kind
 
 
-def test_a_group_with_several_kinds_of_errors_counts_once_and_one_without_a_verdict_not_at_all() -> None:
-    kinds = [kind for kind in ErrorType if kind is not ErrorType.NONE][:5]
-    given = [case(f"{'0.9' if n < 5 and not k else '0.3'} w{n}", kind, group=f"g{n}") for n in range(20) for k, kind in enumerate(kinds)]
-    found = measured(given=[case("0.9"), *given])
-    assert (found.recall.count, found.recall.of) == (95, 100)
-    assert found.recall.low == pytest.approx(0.7639, abs=1e-4)
-    assert found.flaw(FreshCalibration(min_cases=20, min_recall=0.8), found.measured_at.timestamp()) is not None
-    down = VerifierFault(FaultKind.CONNECTION, "no")
-    silent = [case("x"), *(case("x", "FORMAT", group=f"g{n // 4}") for n in range(8))]
-    found = measured(judge(Model(*[says()] * 5, *[down] * 4)), silent, max_concurrency=1)
-    assert (found.recall.of, found.groups) == (4, {"FORMAT": 1, "NONE": 1})
+def test_wrong_outputs_measure_recall_only() -> None:
+    wrong = [case for group in "abcde" for case in cases([0.1, 0.4, 0.9, "abstain", "fault"], "FORMAT", group=group)]
+    step = measure(cases(LOW) + wrong).steps["step"]
+    assert (step.threshold, step.recall, step.faults) == (LOW[-2], Proportion(15, 20, 5), 5)
 
 
-def test_cases_without_a_verdict_count_neither_way_and_are_reported() -> None:
-    down = VerifierFault(FaultKind.CONNECTION, "no")
-    found = measured(judge(Model(down, says(), down, says("GOAL_DRIFT"))), cases(["x", "x"], ["x", "x"]), max_concurrency=1)
-    assert (found.cases, found.unanswered) == (2, 2)
-    assert (found.recall.of, found.false_positives.of) == (1, 1)
-    assert "without a verdict    2" in found.report()
+def test_without_a_rate_the_verifier_is_only_measured() -> None:
+    panel = AllOf(RulesVerifier(), SCORER)
+    found = measure(cases([0.1, 0.6]) + cases([0.2, 0.7, 0.8], "FORMAT"), None, panel)
+    step = found.steps["step"]
+    assert (step.threshold, step.false_alarms, step.recall) == (None, Proportion(1, 2, 2), Proportion(2, 3, 3))
+    assert not verify(CalibratedVerifier(panel, found), 0.6).passed
 
 
-def test_no_more_than_so_many_at_a_time_and_every_one_is_reported() -> None:
+@pytest.mark.parametrize(
+    ("some", "message"),
+    [
+        ([], "no labelled cases"),
+        (cases(LOW, group="same"), "got 1. Label 8 more"),
+        (cases(LOW, "FORMAT"), "got 0. Label 9 more"),
+        (cases([*LOW[:8], "fault"]), "failed on 1 of 9 cases.*unavailable"),
+        (cases([*LOW[:8], "fact"]), "gives 1 of 9 right outputs its highest score"),
+        (cases([0.1] * 16 + [0.9] * 3), "gives 3 of 19 right outputs its highest score"),
+        (cases(LOW, pipeline="a") + cases(LOW, pipeline="b"), "one pipeline, got a, b"),
+    ],
+)
+def test_unusable_cases_are_rejected(some: list[LabelledCase], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        measure(some)
+
+
+def test_repeats_of_one_output_are_not_a_tie() -> None:
+    assert measure(cases(LOW[:8]) + cases([0.9] * 3, group="same")).steps["step"].threshold == 0.9
+
+
+@pytest.mark.parametrize("rate", [0, 1, 10, float("nan")])
+def test_invalid_rate_is_rejected(rate: float) -> None:
+    with pytest.raises(InvalidConfig, match="max_false_alarm_rate must be"):
+        measure(cases(LOW), rate)
+
+
+@pytest.mark.parametrize("panel", [AllOf(SCORER), TieredVerifier(l2=SCORER), CachedVerifier(AllOf(SCORER))])
+def test_panels_cannot_have_a_threshold(panel: Verifier) -> None:
+    with pytest.raises(InvalidConfig, match="Calibrate one member"):
+        measure(cases(LOW), verifier=panel)
+
+
+def test_only_usable_steps_are_paid_for() -> None:
+    model = Model()
+    found = measure(cases("abcdefghi") + cases("ab", step="rare"), verifier=judge(model))
+    assert (model.asked, found.cost.tokens) == (9, 9_090)
+    assert "$0.9900" in found.report()
+
+
+def test_concurrency_limit_and_progress() -> None:
     busy = most = 0
-    told: list[tuple[int, int]] = []
+    reports: list[tuple[int, int]] = []
 
     async def slow(system: str, user: str) -> str:
         nonlocal busy, most
@@ -209,170 +245,79 @@ def test_no_more_than_so_many_at_a_time_and_every_one_is_reported() -> None:
         busy -= 1
         return says()
 
-    measured(
-        LLMVerifier(complete_fn=slow), cases(["x"] * 10, ["x"] * 10), max_concurrency=3, progress=lambda done, of: told.append((done, of))
-    )
-    assert most == 3
-    assert told == [(n, 20) for n in range(1, 21)]
+    measure(cases("x" * 20), verifier=LLMVerifier(complete_fn=slow), max_concurrency=3, progress=lambda *counts: reports.append(counts))
+    assert (most, reports) == (3, [(n, 20) for n in range(1, 21)])
 
 
-def test_any_verifier_can_be_measured_one_without_a_threshold_too() -> None:
-    of = CallableVerifier(lambda asked: "bad" not in asked.output, "mine", error_type=ErrorType.SCOPE_CREEP)
-    found = measured(of, [case("good"), case("bad", "FORMAT"), case("well", "FORMAT")])
-    assert (found.threshold, found.confusion["FORMAT"]) == (None, {"SCOPE_CREEP": 1, "pass": 1})
-    with pytest.raises(InvalidConfig, match="has no threshold"):
-        measured(of, cases(["x"] * 4, ["x"] * 4), false_positive_rate=0.1)
+async def test_llm_score_falls_as_its_confidence_in_a_pass_rises() -> None:
+    scores = [score_of(await judge(Model(says(confidence=share))).verify(request())) for share in (0.1, 0.4, 0.6)]
+    assert scores == pytest.approx([0.9, 0.6, 0.4])
 
 
-@pytest.mark.parametrize("given", [[], [case("0.9")], [case("0.9", "FORMAT")]])
-def test_cases_that_tell_nothing_are_refused(given: list[LabelledCase]) -> None:
-    with pytest.raises(InvalidConfig, match="right and wrong"):
-        measured(given=given)
+async def test_llm_rejection_with_unread_windows_is_final() -> None:
+    verifier = judge(Model(says("GOAL_DRIFT", 0.6)), window_chars=100, window_overlap_chars=0)
+    assert score_of(await verifier.verify(request("word " * 50))) == MAX_SCORE
 
 
-def test_what_it_has_cost_is_summed() -> None:
-    found = measured(judge(Model()), cases(["x"] * 3, ["x"] * 2))
-    assert (found.cost.tokens, found.cost.usd) == (5_050, pytest.approx(0.55))
-    assert "$0.5500" in found.report()
+_RULES_CALIBRATION = measure(cases(["A complete answer."] * 9), verifier=RulesVerifier())
 
 
-# --- bound to one verifier ---------------------------------------------------------------------------------------------------
+class TestCalibratedVerifier(VerifierConformance):
+    def verifier(self) -> Verifier:
+        return CalibratedVerifier(RulesVerifier(), _RULES_CALIBRATION)
 
 
-def test_what_is_saved_is_what_is_loaded(tmp_path: Path) -> None:
-    made = measured(false_positive_rate=0.5)
-    made.save(tmp_path / "c.json")
-    loaded = Calibration.load(tmp_path / "c.json")
-    assert loaded == made
-    assert loaded.version == made.version
-    shown = json.loads((tmp_path / "c.json").read_text())["shown"]
-    assert shown["recall"]["all"]["of"] == made.recall.of
+# --- files and requirements --------------------------------------------------------------------------------------------------
 
 
-def test_what_cannot_be_written_whole_leaves_the_earlier_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path, written = tmp_path / "calibration.json", Path.write_text
-    measured().save(path)
-    before = path.read_text()
-
-    def full(self: Path, text: str, **options: Any) -> int:
-        written(self, text[:9], **options)
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    monkeypatch.setattr(Path, "write_text", full)
-    with pytest.raises(OSError, match="No space"):
-        measured(verifier(pass_threshold=0.5)).save(path)
-    assert path.read_text() == before
+def test_save_and_load(tmp_path: Path) -> None:
+    found = measure(cases([n / 37 for n in range(19)]) + cases(HIGH, "FORMAT") + cases([0.1], step="rare"))
+    found.save(tmp_path / "c.json")
+    assert Calibration.load(tmp_path / "c.json") == found
+    assert CalibratedVerifier(SCORER, tmp_path / "c.json").identity == CalibratedVerifier(SCORER, found).identity
+    assert CalibratedVerifier(SCORER, measure(cases(LOW))).identity != CalibratedVerifier(SCORER, found).identity
 
 
-@pytest.mark.parametrize("threshold", [0, 1])
-def test_a_threshold_given_as_a_whole_number_is_the_same_in_a_file(tmp_path: Path, threshold: int) -> None:
-    for number, of in enumerate((verifier(pass_threshold=threshold), verifier().at_threshold(threshold))):
-        made = measured(of)
-        made.save(tmp_path / f"{number}.json")
-        assert verifier(calibration=Calibration.load(tmp_path / f"{number}.json")).pass_threshold == threshold
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ('"pass": 8', '"pass": 9'),
-        ('"threshold": 0.5', '"threshold": 0.1'),
-        ("prompt=", "prompt=x"),
-        ('"version": "', '"version": "0'),
-        ("+00:00", ""),
-        ("{", ""),
-    ],
-)
-def test_a_file_that_was_changed_is_refused(tmp_path: Path, old: str, new: str) -> None:
+@pytest.mark.parametrize(("old", "new"), [('"threshold": 0.2', '"threshold": 0.1'), ('"steps"', '"other"'), ("{", "")])
+def test_edited_file_is_rejected(tmp_path: Path, old: str, new: str) -> None:
     file = tmp_path / "c.json"
-    measured().save(file)
-    text = file.read_text()
-    assert old in text
-    file.write_text(text.replace(old, new, 1))
+    measure(cases(LOW)).save(file)
+    file.write_text(file.read_text().replace(old, new, 1))
     with pytest.raises(InvalidConfig, match=r"c\.json"):
         Calibration.load(file)
-    with pytest.raises(InvalidConfig):
-        Calibration.load(tmp_path / "none.json")
 
 
-def test_a_file_of_an_earlier_format_is_to_be_measured_anew(tmp_path: Path) -> None:
-    file = tmp_path / "c.json"
-    measured().save(file)
-    value = json.loads(file.read_text())
-    del value["wrong_groups"]
-    file.write_text(json.dumps({**value, "format": 1}))
-    with pytest.raises(InvalidConfig, match="measure it again"):
-        Calibration.load(file)
+@pytest.mark.parametrize("options", [{"temperature": 0.7}, {"pass_threshold": 0.6}, {"rubric": "Be brief."}, {"model": "another"}])
+def test_calibration_of_another_verifier_is_rejected(options: dict[str, Any]) -> None:
+    def model(system: str, user: str) -> str:
+        return says()
 
-
-def test_its_threshold_and_version_are_those_of_the_verifier_that_uses_it() -> None:
-    made = measured(given=cases(["0.9"] * 8, ["0.7"] * 8), false_positive_rate=0.0)
-    assert made.threshold == 0.8
-    used = verifier(calibration=made)
-    assert (used.pass_threshold, used.calibrations(Criticality.HIGH)) == (0.8, (made,))
-    assert f"calibration={made.version}" in used.identity
-    verdict = asyncio.run(used.verify(request("0.7 x")))
-    assert (verdict.passed, verdict.calibration) == (False, made.version)
-    assert asyncio.run(used.verify(request("0.9 x"))).passed
-    again = measured(used, cases(["0.9"] * 8, ["0.7"] * 8))
-    assert again.identity == made.identity  # the same verifier, measured again
-
-
-@pytest.mark.parametrize(
-    "options", [{"temperature": 0.7}, {"max_tokens": 200}, {"window_chars": 9_000}, {"model": "another"}, {"context_chars": 5}]
-)
-def test_it_is_refused_for_another_verifier(options: dict[str, Any]) -> None:
-    with pytest.raises(InvalidConfig, match="another verifier") as refused:
-        verifier(calibration=measured(), **options)
-    assert "python -m agentraft_ray.verifier.calibration" in str(refused.value)
-
-
-def test_it_is_refused_for_another_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
-    made = measured()
-    monkeypatch.setattr("agentraft_ray.verifier.llm.PROMPT_VERSION", "another")
+    found = measure(cases("x" * 9), verifier=LLMVerifier(complete_fn=model))
     with pytest.raises(InvalidConfig, match="another verifier"):
-        verifier(calibration=made)
+        CalibratedVerifier(LLMVerifier(complete_fn=model, **options), found)
 
 
-def test_a_threshold_beside_a_calibration_contradicts_it() -> None:
-    with pytest.raises(InvalidConfig, match="contradict"):
-        verifier(calibration=measured(), pass_threshold=0.9)
-
-
-def test_verifiers_made_of_others_name_the_calibrations_of_all_their_models() -> None:
-    made = measured()
-    calibrated, plain = verifier(calibration=made), verifier()
-    high = Criticality.HIGH
-    assert RulesVerifier().calibrations(high) == ()
-    assert CallableVerifier(bool).calibrations(high) == (None,)
-    assert CachedVerifier(calibrated).calibrations(high) == (made,)
-    assert QuorumVerifier([RulesVerifier(), calibrated, plain]).calibrations(high) == (made, None)
-    tiers = TieredVerifier(l2=plain, l3=calibrated)
-    assert tiers.calibrations(high) == tiers.calibrations(Criticality.MEDIUM) == (None, made)  # L2 may give a second opinion
-    assert tiers.calibrations(Criticality.LOW) == (None, made)
-    assert TieredVerifier(l3=calibrated).calibrations(high) == (made,)
-    assert (
-        measured(CachedVerifier(plain), cases(["0.9"] * 4, ["0.4"] * 4), false_positive_rate=0.0).identity
-        == plain.at_threshold(0.65).identity
-    )
+def test_composites_list_the_calibrations_of_their_models() -> None:
+    found = measure(cases(LOW))
+    calibrated = CalibratedVerifier(SCORER, found)
+    assert AllOf(RulesVerifier(), CachedVerifier(calibrated), SCORER).calibrations(Criticality.HIGH) == (found, None)
+    assert TieredVerifier(l2=SCORER, l3=calibrated).calibrations(Criticality.HIGH) == (None, found)
 
 
 @pytest.mark.parametrize(
-    ("wanted", "flaw"),
+    ("wanted", "days", "flaw"),
     [
-        (FreshCalibration(min_cases=20), None),
-        (FreshCalibration(min_cases=21), "20 cases, fewer than 21"),
-        (FreshCalibration(min_cases=20, max_age_days=1), "within the last 1 days"),
-        (FreshCalibration(min_cases=20, min_recall=0.5), None),
-        (FreshCalibration(min_cases=20, min_recall=0.9), "lower bound is under 90.0%"),
+        (FreshCalibration(min_cases=38, min_recall=0.8), 2, None),
+        (FreshCalibration(min_cases=39), 2, "38 cases, fewer than 39"),
+        (FreshCalibration(min_cases=38, max_age_days=1), 2, "within the last 1 days"),
+        (FreshCalibration(min_cases=38), -9, "within the last 30 days"),
+        (FreshCalibration(min_cases=38, min_recall=0.9), 2, "lower bound is under 90.0%"),
     ],
 )
-def test_a_calibration_is_fresh_or_says_what_it_lacks(wanted: FreshCalibration, flaw: str | None) -> None:
-    made = measured()
-    found = made.flaw(wanted, (made.measured_at + timedelta(days=2)).timestamp())
+def test_freshness_requirements(wanted: FreshCalibration, days: int, flaw: str | None) -> None:
+    calibration = measure(cases(LOW) + cases(HIGH, "FORMAT"))
+    found = calibration.flaw(wanted, "step", (calibration.measured_at + timedelta(days=days)).timestamp())
     assert found is None if flaw is None else flaw in str(found)
-    ahead = replace(made, measured_at=datetime.now(UTC) + timedelta(days=9))
-    assert ahead.flaw(wanted, made.measured_at.timestamp()) is not None
 
 
 @pytest.mark.parametrize("options", [{"max_age_days": 0}, {"min_cases": 0}, {"min_recall": 1.5}])
@@ -380,8 +325,6 @@ def test_a_freshness_that_cannot_be_is_refused(options: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig):
         FreshCalibration(**options)
 
-
-# --- as files and as a command -----------------------------------------------------------------------------------------------
 
 LINES = [
     {"output": "0.9 fine", "label": "NONE", "goal": "g", "step": "draft", "step_goal": "s", "inputs": {"a": 1}, "group": "x"},
@@ -416,85 +359,20 @@ def test_a_line_that_is_no_case_is_named(tmp_path: Path, line: Any) -> None:
         read_cases(file_of(tmp_path, [LINES[0], line]))
 
 
-def make_verifier() -> LLMVerifier:
-    """What the command is given by import path."""
-    return verifier()
-
-
-class Strict(LLMVerifier):
-    """One of a class of its own."""
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(complete_fn=scored, **options)
-
-
-def rules() -> Verifier:
-    """One that takes no calibration."""
-    return CallableVerifier(lambda request: "no" not in request.output)
-
-
-def test_the_command_measures_and_writes_what_a_verifier_can_use(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    lines = [{"output": f"0.9 {n}", "label": "NONE"} for n in range(8)] + [{"output": f"0.6 {n}", "label": "FORMAT"} for n in range(8)]
-    out = tmp_path / "calibration.json"
-    words = [str(file_of(tmp_path, lines)), "--verifier", f"{__name__}:make_verifier", "--false-positive-rate", "0.1", "--out", str(out)]
-    assert main(words) == 0
-    assert "recall               4/4 = 100.0% (51.0 to 100.0)" in capsys.readouterr().out
-    assert verifier(calibration=Calibration.load(out)).pass_threshold == 0.75
-
-
-def test_the_command_names_the_verifier_that_can_use_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    lines = file_of(tmp_path, [{"output": "0.9", "label": "NONE"}, {"output": "no FORMAT", "label": "FORMAT"}])
-    out = tmp_path / "calibration.json"
-    for made, told in (("Strict", f"use it with Strict(calibration=Calibration.load({str(out)!r}))"), ("rules", f"written to {out}\n")):
-        assert main([str(lines), "--verifier", f"{__name__}:{made}", "--out", str(out)]) == 0
-        assert told in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("place", ["no/such/folder.json", ""])
-def test_nothing_is_asked_where_the_result_could_not_be_written(
-    tmp_path: Path, place: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(Calibration, "measure")
-    lines = file_of(tmp_path, [{"output": "0.9", "label": "NONE"}, {"output": "0.4", "label": "FORMAT"}])
-    assert main([str(lines), "--verifier", f"{__name__}:make_verifier", "--out", str(tmp_path / place)]) == 1
-    assert "--out" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    "words", [["none.jsonl", "--verifier", "os:sep"], ["none.jsonl", "--verifier", "nothing:x"], ["none.jsonl", "--provider", "no"]]
-)
-def test_the_command_says_what_is_wrong(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(words) == 1
-    assert "error: " in capsys.readouterr().err
-
-
-def test_the_command_explains_itself() -> None:
-    found = subprocess.run(
-        [sys.executable, "-W", "error", "-m", "agentraft_ray.verifier.calibration", "--help"],
-        capture_output=True,
-        text=True,
-        check=True,
-        cwd=ROOT,
-    )
-    assert "labelled cases" in found.stdout
-    assert not found.stderr
-
-
-def test_the_example_of_the_page_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    page = (ROOT / "docs" / "verifiers.md").read_text()
-    section = page[page.index("\n## Calibration\n") :]
-    code = re.search(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    assert code is not None
-    names: dict[str, Any] = {}
-    exec(compile(code[1], "docs/verifiers.md", "exec"), names)
-    assert isinstance(names["calibration"], Calibration)
-    assert (tmp_path / "calibration.json").exists()
-
-
-def test_costs_do_not_make_two_calibrations_differ() -> None:
-    made = measured()
-    other = replace(made, cost=Cost(7, None))
-    assert made == other
-    assert made.version == other.version
-    assert math.isclose(made.recall.low, other.recall.low)
+def test_command_calibrates_from_reviewed_cases_of_one_pipeline(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ignored = cases(HIGH, pipeline="b") + cases(HIGH, pipeline="a", origin="log:committed")
+    write_cases(tmp_path / "cases.jsonl", cases(LOW, pipeline="a") + cases([0.1, 0.4], "FORMAT", pipeline="a") + ignored)
+    command = ["calibrate", str(tmp_path / "cases.jsonl"), "--verifier", f"{__name__}:SCORER", "--pipeline", "a"]
+    assert main([*command, "--max-false-alarm-rate", "0.1", "--out", str(tmp_path / "c.json")]) == 0
+    assert Calibration.load(tmp_path / "c.json").steps["step"].threshold == LOW[-2]
+    output = capsys.readouterr().out
+    assert "Left out 19 outputs" in output
+    assert "recall        1/2 = 50.0% (9.5 to 90.5)" in output
+    for arguments, message in [
+        (["--max-false-alarm-rate", "0.01"], "Label 80 more"),
+        (["--out", str(tmp_path / "missing" / "c.json")], "--out must be"),
+        (["--runs", "r"], "either files of cases or a store"),
+        (["--verifier", "os:sep"], "not a Verifier"),
+    ]:
+        assert main([*command, *arguments]) == 2
+        assert message in capsys.readouterr().err

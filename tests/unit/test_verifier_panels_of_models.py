@@ -15,6 +15,7 @@ from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import Allowance, Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import (
     CachedVerifier,
+    CalibratedVerifier,
     CallableVerifier,
     QuorumVerifier,
     RulesVerifier,
@@ -30,10 +31,10 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 def test_verifiers_made_of_others_pass_on_whatever_a_verifier_can_be_asked() -> None:
     """A developer who adds a method to `Verifier` finds those here that must pass it on to their members."""
     every = {name for name in vars(Verifier) if not name.startswith("_")}
-    own = {"pass_threshold", "at_threshold", "uncalibrated"}  # of one model; a panel has none
     assert every - set(vars(CachedVerifier)) == set()
-    assert every - set(vars(TieredVerifier)) == own
-    assert every - set(vars(QuorumVerifier)) == {*own, "verify_now", "second_opinion"}
+    assert every - set(vars(TieredVerifier)) == set()
+    assert every - set(vars(CalibratedVerifier)) == set()
+    assert every - set(vars(QuorumVerifier)) == {"verify_now", "second_opinion"}
 
 
 # --- panels ------------------------------------------------------------------------------------------------------------------

@@ -20,7 +20,7 @@ from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import AllOf, CachedVerifier, QuorumVerifier, RulesVerifier, VLLMVerifier, detect
 from agentraft_ray.verifier._prompt import LABELS, RENDERING_VERSION, classifier_texts
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.calibration import Calibration, LabelledCase
+from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase
 from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS, label_shares, without_specials
 from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 from tests.unit.test_served_models import model
@@ -56,7 +56,7 @@ def request(output: Any = "8", **fields: Any) -> VerifyInput:
     return VerifyInput(Task("Answer.", {"request": "Larger of 3 and 8?"}), Step("answer", lambda ctx: ""), output, **fields)
 
 
-def ask(verifier: VLLMVerifier, answer: Any, asked: VerifyInput | None = None) -> VerificationResult:
+def ask(verifier: VLLMVerifier | CalibratedVerifier, answer: Any, asked: VerifyInput | None = None) -> VerificationResult:
     async def go() -> VerificationResult:
         engines = answer if isinstance(answer, Scripted) else Scripted(answer)
         with visiting(Visit(ProviderConnections(engines=engines))):
@@ -186,18 +186,18 @@ def test_a_calibration_sets_the_threshold_and_belongs_to_one_model(judge: VLLMVe
     async def measure() -> Calibration:
         with visiting(Visit(ProviderConnections(engines=Scripted(answer)))):
             cases = [LabelledCase.of(f"right {n}") for n in range(40)] + [LabelledCase.of(f"nearly {n}", "INCOMPLETE") for n in range(40)]
-            return await Calibration.measure(judge, cases, false_positive_rate=0.05)
+            return await Calibration.measure(judge, cases, max_false_alarm_rate=0.05)
 
     measured = asyncio.run(measure())
-    assert measured.threshold == pytest.approx(0.8)
-    calibrated = VLLMVerifier(tmp_path / "judge", calibration=measured)
-    assert calibrated.pass_threshold == pytest.approx(0.8)
-    verdict = ask(calibrated, scores(shares(0.75)))
+    assert measured.steps["step"].threshold == pytest.approx(0.1)
+    calibrated = CalibratedVerifier(judge, measured)
+    assert calibrated.engines() == judge.engines()
+    verdict = ask(calibrated, scores(shares(0.75)), LabelledCase.of("other").request)
     assert verdict.kind is VerdictKind.REJECT
     assert verdict.calibration == measured.version
     assert calibrated.calibrations(Criticality.HIGH) == (measured,)
     with pytest.raises(InvalidConfig, match="another verifier"):
-        VLLMVerifier(model(tmp_path / "other"), calibration=measured, max_prompt_tokens=199)
+        CalibratedVerifier(VLLMVerifier(model(tmp_path / "other"), max_prompt_tokens=199), measured)
 
 
 def test_as_the_second_tier_it_judges_what_rules_pass(judge: VLLMVerifier) -> None:

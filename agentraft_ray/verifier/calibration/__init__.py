@@ -1,8 +1,10 @@
-"""Calibration: how often a verifier is right, measured on labelled cases. ``python -m agentraft_ray.verifier.calibration`` runs it."""
+"""Measures a verifier on labelled outputs, and sets a threshold for each step that bounds its false alarms."""
 
 from __future__ import annotations
 
+from agentraft_ray.verifier.calibration._calibration import Calibration, StepCalibration
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration._measurement import Calibration, Proportion
+from agentraft_ray.verifier.calibration._measurement import Proportion
+from agentraft_ray.verifier.calibration._verifier import CalibratedVerifier
 
-__all__ = ["Calibration", "LabelledCase", "Proportion", "read_cases"]
+__all__ = ["CalibratedVerifier", "Calibration", "LabelledCase", "Proportion", "StepCalibration", "read_cases"]

@@ -43,8 +43,8 @@ _KEYS = {"output", "label", "attempt", "inputs", "history", "calls", *_TEXTS}
 class LabelledCase:
     """A request, and what the verdict about it should be: `expected` is NONE for a right output, else the class of what is wrong.
 
-    Cases of one `group` belong together, such as several outputs for the same request: a threshold that was chosen on some of a group is
-    not measured on others of it. "" = a separate group. `pipeline` is that of the step; `origin` is the source of the label: ``person``, or
+    Cases of one `group` belong together, such as several outputs for the same request: they count as one example in thresholds and
+    intervals. "" = a separate group. `pipeline` is that of the step; `origin` is the source of the label: ``person``, or
     ``log:committed``, ``log:rejected`` ... from a run's log. `doubt`: why a person should check it.
     """
 
@@ -59,6 +59,11 @@ class LabelledCase:
     def is_right(self) -> bool:
         """Whether the output is right."""
         return self.expected is ErrorType.NONE
+
+    @property
+    def is_reviewed(self) -> bool:
+        """Whether the label comes from a human, not only from the verdict in a log."""
+        return self.origin not in ("log:committed", "log:rejected", "log:rolled-back")
 
     @property
     def place(self) -> tuple[str, str, int]:

@@ -23,7 +23,6 @@ from agentraft_ray.verifier._prompt import PASS, RENDERING_VERSION, classifier_t
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
-from agentraft_ray.verifier.calibration import Calibration
 from agentraft_ray.verifier.vllm._http import HTTPEngine
 from agentraft_ray.verifier.vllm._models import ServedModel, open_model
 from agentraft_ray.verifier.vllm._process import local_engines
@@ -83,7 +82,6 @@ class VLLMVerifier(ThresholdVerifier):
         served_name: str | None = None,
         api_key: str | None = None,
         pass_threshold: float | None = None,
-        calibration: Calibration | None = None,
         max_windows: int = 64,
         limits: ProviderLimits | None = None,
         revision: str = "",
@@ -105,7 +103,7 @@ class VLLMVerifier(ThresholdVerifier):
             self._http = HTTPEngine(
                 base_url, served_name or os.fspath(wanted), self._served.labels, self._settings, api_key, limits, self._form
             )
-        self._set_threshold(pass_threshold, calibration)
+        self._set_threshold(pass_threshold)
 
     @settable
     def name(self) -> str:
@@ -117,8 +115,6 @@ class VLLMVerifier(ThresholdVerifier):
         facts = [self._settings.flags, f"prompt={self._prompt_version}", f"pass_threshold={self._threshold:g}"]
         if self._http:
             facts.append(f"served at {self._http.where}")
-        if self.calibration:
-            facts.append(f"calibration={self.calibration.version}")
         return f"{self.name}({', '.join(facts)})"
 
     def engines(self) -> tuple[EngineSettings, ...]:
@@ -156,7 +152,6 @@ class VLLMVerifier(ThresholdVerifier):
         facts: dict[str, Any] = {
             "verifier": self.name,
             "prompt": self._prompt_version,
-            "calibration": self.calibration.version if self.calibration else "",
         }
         texts, notes = await in_thread(self._question, request)
         if len(texts) > self._max_windows:

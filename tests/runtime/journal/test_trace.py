@@ -31,7 +31,6 @@ from agentraft_ray._protocol.state import fold
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder, decode_view, encode_view
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._training.cases import cases_of_run
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.agents.agent_run import AgentRun
@@ -39,6 +38,7 @@ from agentraft_ray.agents.transcript import ModelView
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
+from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.errors import AgentRaftError, CallFailed, FingerprintMismatch, LogCorrupted
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CachedVerifier, GroundingVerifier, RulesVerifier

@@ -1,0 +1,55 @@
+"""Split conformal thresholds, computed from the scores of right outputs alone.
+
+Outputs of one group share the weight of one example (Lee, Barber and Willett, "Distribution-free inference with hierarchical data",
+arXiv:2306.06342). With one output per group, the threshold is the ``ceil((n + 1) * (1 - rate))``-th lowest of n scores.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from fractions import Fraction
+
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+
+__all__ = ["MAX_SCORE", "conformal_threshold", "min_examples", "score_of"]
+
+MAX_SCORE = 1.0
+"""The score of a verdict that no threshold overrules."""
+
+
+def score_of(verdict: VerificationResult) -> float:
+    """Return how suspect the output is, from 0 to 1. Facts, faults and abstentions without a confidence have `MAX_SCORE`."""
+    if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
+        return MAX_SCORE
+    if verdict.score is not None:
+        return verdict.score
+    if verdict.kind is VerdictKind.ABSTAIN:
+        return verdict.confidence or MAX_SCORE
+    return 1.0 - verdict.confidence if verdict.passed else verdict.confidence
+
+
+def min_examples(rate: float) -> int:
+    """Return the number of independent right outputs that a false alarm rate requires.
+
+    >>> min_examples(0.1), min_examples(0.03)
+    (9, 33)
+    """
+    return math.ceil(1 / Fraction(str(rate))) - 1
+
+
+def conformal_threshold(groups: Collection[Sequence[float]], rate: float) -> float:
+    """Return the lowest threshold that a score of a new group exceeds with a probability of at most `rate`.
+
+    A score equal to the threshold passes, so ties can only lower the rate. With too few groups the result is `MAX_SCORE`.
+
+    >>> conformal_threshold([[n / 100] for n in range(1, 20)], 0.1)
+    0.18
+    """
+    allowed = Fraction(str(rate)) * (len(groups) + 1) - 1  # exact: in floats, 0.29 * 100 is less than 29
+    if allowed >= 0:
+        for score, size in sorted(((score, len(group)) for group in groups for score in group), reverse=True):
+            allowed -= Fraction(1, size)
+            if allowed < 0:
+                return score
+    return MAX_SCORE

@@ -1,0 +1,101 @@
+"""`CalibratedVerifier`: applies the thresholds of a calibration."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Criticality
+from agentraft_ray.taxonomy import CORRECTION_HINTS, ErrorType, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import CalibrationSummary, Verifier, VerifyInput, ask, ask_now, nonblocking, settable
+from agentraft_ray.verifier.calibration._calibration import Calibration
+from agentraft_ray.verifier.calibration._conformal import score_of
+
+if TYPE_CHECKING:
+    from agentraft_ray.verifier.vllm._settings import EngineSettings
+
+__all__ = ["CalibratedVerifier"]
+
+
+class CalibratedVerifier(Verifier):
+    """A verifier that passes an output exactly if its score is at most the calibrated threshold of the step.
+
+    The threshold can be stricter or more lenient than the verifier's own. It never overrules a fault, a rejection that is a fact or has
+    confidence 1, or an abstention without a confidence. On steps without a threshold, the verifier's own verdict stands.
+
+    Args:
+        verifier: The verifier that was calibrated.
+        calibration: The calibration, or the path of its file. The file is read here, so cluster nodes do not need it.
+        error_type: The class of a rejection if `verifier` itself passed the output.
+
+    Raises:
+        InvalidConfig: The file is invalid, or the calibration was made for another verifier.
+    """
+
+    def __init__(
+        self, verifier: Verifier, calibration: Calibration | Path | str, *, error_type: ErrorType = ErrorType.HALLUCINATION
+    ) -> None:
+        self.verifier = verifier
+        self.calibration = calibration if isinstance(calibration, Calibration) else Calibration.load(calibration)
+        self._error_type = ErrorType(error_type)
+        if self._error_type is ErrorType.NONE:
+            raise InvalidConfig("error_type must be a class of error, got NONE.")
+        if verifier.identity != self.calibration.identity:
+            raise InvalidConfig(
+                f"The calibration was made for another verifier: it requires {self.calibration.identity}, got {verifier.identity}. "
+                "Run `agentraft verifier calibrate` again."
+            )
+
+    @settable
+    def name(self) -> str:
+        return self.verifier.name
+
+    @property
+    def identity(self) -> str:
+        return f"calibrated({self.verifier.identity}, {self.calibration.version}, {self._error_type})"
+
+    @property
+    def has_score(self) -> bool:
+        return False
+
+    def uses_model(self, criticality: Criticality) -> bool:
+        return self.verifier.uses_model(criticality)
+
+    def is_cheap(self, criticality: Criticality) -> bool:
+        return self.verifier.is_cheap(criticality)
+
+    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
+        return (self.calibration,)
+
+    def missing(self) -> tuple[str, ...]:
+        return self.verifier.missing()
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        return self.verifier.engines()
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        return self._apply(await ask(self.verifier, request, bounded=False), request)
+
+    def verify_now(self, request: VerifyInput) -> VerificationResult | None:
+        verdict = ask_now(self.verifier, request)
+        return None if verdict is None else self._apply(verdict, request)
+
+    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+        return await self.verifier.second_opinion(request, previous)
+
+    def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
+        step = self.calibration.step(request.step.name)
+        if step is None:
+            return verdict
+        verdict, score = replace(verdict, calibration=self.calibration.version), score_of(verdict)
+        if step.threshold is None or verdict.passed == (score <= step.threshold):
+            return verdict
+        reasoning = f"The score {score:.3g} is {'above' if verdict.passed else 'within'} the calibrated threshold {step.threshold:.3g}."
+        verdict = replace(verdict, reasoning=f"{reasoning} {verdict.reasoning}".rstrip())
+        if verdict.passed:
+            hint = verdict.hint or CORRECTION_HINTS.get(self._error_type)
+            return replace(verdict, passed=False, kind=VerdictKind.REJECT, error_type=self._error_type, confidence=score, hint=hint)
+        return replace(verdict, passed=True, kind=VerdictKind.PASS, error_type=ErrorType.NONE, confidence=1 - score, hint=None, blame=None)

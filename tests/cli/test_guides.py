@@ -1,0 +1,72 @@
+"""Runs the commands of the guides to verifiers, and compares their output with the pages."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import InMemoryCheckpointStore, Task, wrap
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.client import Client
+from tests.cli.conftest import Said
+
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+# The shell expands the loops and prints each command. They run in this process, because each new one would take a second to start.
+_PRINT_COMMANDS = """agentraft() { echo "$(printf '%q ' "$@")"; }\n"""
+
+pytestmark = pytest.mark.server
+
+
+def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict[str, Any]:
+    """Write the page's modules, run its commands and check their output. Return the names that its other Python blocks define."""
+    names: dict[str, Any] = {}
+    output: list[str] = []
+    checked = 0
+    with EmbeddedServer(directory / ".agentraft"):
+        for kind, text in _BLOCK.findall((DOCS / page).read_text()):
+            if kind == "python" and text.startswith("# "):
+                (directory / text.split(maxsplit=2)[1]).write_text(text)
+            elif kind == "python":
+                exec(compile(text, page, "exec"), names)
+            elif kind == "bash":
+                commands = subprocess.check_output(["bash", "-ec", _PRINT_COMMANDS + text], text=True, timeout=120)
+                output = [line for command in commands.splitlines() for line in run(shlex.split(command)).out.splitlines()]
+            else:
+                for line in text.splitlines():
+                    assert line in output, "\n".join(output)
+                    output = output[output.index(line) + 1 :]
+                    checked += 1
+    assert checked >= 5
+    return names
+
+
+def test_wrong_verdicts_guide(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    follow("wrong-verdicts.md", lambda words: agentraft(*words), tmp_path)
+
+
+def test_calibration_guide(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    names = follow("calibration.md", lambda words: agentraft(*words, code=3 if words[0] == "run" else 0), tmp_path)
+
+    async def approve_and_calibrate() -> Any:
+        store = InMemoryCheckpointStore()
+        coordinator = wrap(names["replies"].reviewed, verifier=names["replies"].rules, store=store)
+        for number in range(9):
+            await coordinator.run(Task("Reply", {"number": number, "ticket": f"Order {number} is late"}, f"r{number}"))
+            await Client(store).approve(f"r{number}", "reply")
+            await coordinator.resume(f"r{number}")
+        await wrap(names["replies"].Pipeline([names["replies"].reply]), verifier=names["replies"].rules, store=store).run(
+            Task("Not reviewed", {"number": 1, "ticket": "Late"})
+        )
+        return await names["calibrate"](Client(store))
+
+    assert asyncio.run(approve_and_calibrate()).calibration.steps["reply"].false_alarms.of == 9
