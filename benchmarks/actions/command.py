@@ -5,56 +5,25 @@ from __future__ import annotations
 import argparse
 import asyncio
 import hashlib
-import random
 import statistics
 import sys
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple
 
 from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.actions.replay import Outcome, Write, replay
 from benchmarks.figures_file import write_figures
+from benchmarks.intervals import Rate, rate
 from benchmarks.machine import describe_machine
-from benchmarks.terminal import Interval, heading, paragraph, progress_on, table, wilson
+from benchmarks.terminal import heading, paragraph, progress_on, table
 from examples.airline_guard import guard as airline_guard
 
-__all__ = ["Rate", "main", "rate"]
+__all__ = ["main"]
 
 _REQUIRED_KEYS: dict[str, type | tuple[type, ...]] = {"id": (str, int), "set": str, "group": (str, int), "success": bool}
-_RESAMPLES = 1_000
 _QUICK_RUNS = 10
 _MAX_CHECK_MS = 1.0
-
-
-class Rate(NamedTuple):
-    """A number of hits among all cases, with a 95 % interval."""
-
-    hits: int
-    total: int
-    interval: Interval
-
-    def __str__(self) -> str:
-        estimate, low, high = (100 * value for value in self.interval)
-        return f"{self.hits}/{self.total} = {estimate:.1f}% [{low:.0f}, {high:.0f}]" if self.total else "-"
-
-
-def rate(cases: Iterable[tuple[str, bool]]) -> Rate:
-    """Return the rate of ``(group, is_hit)`` cases. The interval covers both Wilson's and a bootstrap that resamples whole groups."""
-    groups: dict[str, list[bool]] = defaultdict(list)
-    for group, is_hit in cases:
-        groups[group].append(is_hit)
-    counts = [(sum(hits), len(hits)) for _, hits in sorted(groups.items())]
-    hits, total = sum(count for count, _ in counts), sum(size for _, size in counts)
-    interval, generator = wilson(hits, total), random.Random(0)
-    if not total:
-        return Rate(0, 0, interval)
-    samples = (generator.choices(counts, k=len(counts)) for _ in range(_RESAMPLES))
-    rates = sorted(sum(count for count, _ in sample) / sum(size for _, size in sample) for sample in samples)
-    tail = _RESAMPLES // 40
-    return Rate(hits, total, Interval(interval.estimate, min(interval.low, rates[tail]), max(interval.high, rates[-tail - 1])))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -15,7 +15,9 @@ import msgspec
 from agentraft_ray import Step, Task, VerificationResult, Verifier, VerifyInput
 from agentraft_ray.verifier import Proportion
 from agentraft_ray.verifier.base import ask
+from benchmarks.intervals import auroc
 from benchmarks.terminal import table
+from benchmarks.verifiers.outputs import rank_of
 
 __all__ = ["Judged", "Pair", "judged", "table_of", "table_of_twins", "values", "words"]
 
@@ -71,7 +73,7 @@ def _pair(task: str, sources: object, *outputs: str) -> Pair:
     return Pair(*(VerifyInput(given, Step("write", str, task), output) for output in outputs))
 
 
-def judged(verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]) -> Judged:
+def judged(name: str, verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pair]) -> Judged:
     """Ask about all of them, one after the other."""
     taken: list[float] = []
 
@@ -93,12 +95,11 @@ def judged(verifier: Verifier, of_values: Sequence[Pair], of_words: Sequence[Pai
     )
     ordered, also_ordered = round(_auroc(right, wrong_values), 3), round(_auroc(also_right, wrong_words), 3)
     ms = round(1_000 * sum(taken[1:]) / max(1, len(taken) - 1), 2)
-    return Judged(verifier.name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words)
+    return Judged(name, caught, also_caught, alarms, ordered, also_ordered, ms, alarms_words)
 
 
 def _auroc(right: Sequence[VerificationResult], wrong: Sequence[VerificationResult]) -> float:
-    good, bad = ([one.confidence if one.passed else 1 - one.confidence for one in side] for side in (right, wrong))
-    return sum((one > other) + (one == other) / 2 for one in good for other in bad) / (len(good) * len(bad))
+    return auroc(map(rank_of, right), [rank_of(one) for one in wrong])
 
 
 def table_of(found: Sequence[Judged]) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from benchmarks.__main__ import main
-from benchmarks.actions.command import rate
+from benchmarks.intervals import rate
 from benchmarks.terminal import WIDTH
 from tests.unit.chats import answer, tool_call, user
 

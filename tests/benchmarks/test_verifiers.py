@@ -2,25 +2,88 @@
 
 from __future__ import annotations
 
+import gzip
 import json
+import re
 from pathlib import Path
 
 import pytest
 
+from agentraft_ray.verifier import VerdictKind
 from benchmarks.environments import VLLM
 from benchmarks.verifiers import command
 from benchmarks.verifiers.load import load_of
+from benchmarks.verifiers.outputs import Verdict, is_tuning, spoil_calculation
+from benchmarks.verifiers.report import metrics, thresholds_of
 
 
-def test_judges_are_compared_on_the_same_documents(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(command, "missing_packages", lambda: ("torch",))
-    assert command.main(["--quick", "--verifier", "agentraft_ray.verifier:MockVerifier"]) == 0
+def test_judges_are_compared_on_the_same_documents(capsys: pytest.CaptureFixture[str]) -> None:
+    assert command.main(["--quick", "--only", "rules", "grounding", "--verifier", "agentraft_ray.verifier:MockVerifier"]) == 0
     *printed, figures = capsys.readouterr().out.splitlines()
     assert max(map(len, printed)) <= 80
     rules, grounding, other = json.loads(figures)
-    assert (rules["judge"], grounding["judge"], other["judge"]) == ("rules-l1", "grounding", "mock")
+    assert (rules["judge"], grounding["judge"], other["judge"]) == ("rules", "grounding", "mock")
     assert rules["values"]["count"] == 0
     assert grounding["values"]["count"] > 2 * grounding["alarms"]["count"]
+
+
+def test_labelled_outputs_get_a_table_per_set_and_family(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    outputs = {False: "The total is 120 + 45 = 165 EUR.", True: "The total is 987 EUR."}
+    rows = [
+        {"id": f"{name}/{n}/{wrong}", "set": name, "group": f"d{n}", "goal": "Add.", "sources": {"bill": "120 EUR and 45 EUR"}}
+        | {"output": output, "wrong": wrong}
+        for name in ("bills-de", "bills-en", "other", "skipped")
+        for n in range(6)
+        for wrong, output in outputs.items()
+    ]
+    (tmp_path / "rows.jsonl.gz").write_bytes(gzip.compress("\n".join(map(json.dumps, rows)).encode()))
+    assert command.main(["--data", str(tmp_path), "--only", "rules", "grounding", "--skip-sets", "skip*"]) == 0
+    printed = capsys.readouterr().out
+    reported = sum(not is_tuning(f"d{n}") for n in range(6))
+    sizes = {"bills-de": 1, "bills-en": 1, "other": 1, "bills-*": 2, "all sets": 3}
+    assert re.findall(r"^(.+): (\d+) right", printed, re.MULTILINE) == [(name, str(size * reported)) for name, size in sizes.items()]
+    assert re.search(r"^mean AUROC +50.0 \S+ +100.0", printed, re.MULTILINE)
+    assert re.search(r"^spoiled rejected +0.0 \S+ +100.0", printed, re.MULTILINE)
+    assert max(map(len, printed.splitlines())) <= 80
+    (tmp_path / "bad.jsonl").write_text('{"id": "x"}')
+    assert command.main(["--data", str(tmp_path)]) == 2
+    assert "bad.jsonl, line 1" in capsys.readouterr().err
+
+
+def test_thresholds_come_from_the_tuning_part() -> None:
+    def verdicts(*, tuning: bool, right: float, wrong: float) -> list[Verdict]:
+        groups = [name for name in map(str, range(60)) if is_tuning(name) is tuning][:9]
+        scores = {False: right, True: wrong}
+        return [Verdict("", "s", group, label, VerdictKind.PASS, score, score, 0.0) for group in groups for label, score in scores.items()]
+
+    both = verdicts(tuning=True, right=0.1, wrong=0.2) + verdicts(tuning=False, right=0.3, wrong=0.4)
+    assert thresholds_of(both) == (0.1, 0.1, 0.1)
+    cells = {label: cell.split()[0] for label, cell in metrics(both, {"s": thresholds_of(both)}).items()}
+    assert (cells["right stopped"], cells["at 10%: right"], cells["F1, tuned"], cells["AUROC"]) == ("0.0", "100.0", "66.7", "75.0")
+    assert thresholds_of(both[2:]).by_document is None
+
+
+@pytest.mark.parametrize(
+    ("output", "result"),
+    [
+        ("$1,196 million + $636 million\n= $1,832 million. So it is 1,832.", "1,832"),
+        ("(120 - 45) / 45 = 75 / 45 ≈ 1.67", "1.67"),
+        ("0.125 x 100 = **12.5%**", "12.5"),
+        (r"\frac{30}{120} \approx 0.25", "0.25"),
+        ("5 - 5 = 0", "0"),
+        ("Revenue = 1,832 in 2018-2019", None),
+        ("(120 - 45) / 45 = 75 / 45", None),
+    ],
+)
+def test_spoiling_changes_only_the_result(output: str, result: str | None) -> None:
+    spoiled = spoil_calculation(output, "seed")
+    if result is None:
+        assert spoiled is None
+    else:
+        match = re.fullmatch(r"([\d,.]+)".join(map(re.escape, output.split(result))), spoiled or "")
+        assert match is not None
+        assert len(set(match.groups())) == 1
+        assert match[1] != result
 
 
 def test_hosted_models_are_measured_by_their_speed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

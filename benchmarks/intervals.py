@@ -1,0 +1,65 @@
+"""Estimates with 95 % intervals for clustered data, where cases of one group are not independent."""
+
+from __future__ import annotations
+
+import math
+import random
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple, TypeVar
+
+from benchmarks.terminal import Interval, wilson
+
+__all__ = ["Rate", "auroc", "bootstrap", "grouped", "rate"]
+
+T = TypeVar("T")
+
+
+class Rate(NamedTuple):
+    """A number of hits among all cases, with a 95 % interval."""
+
+    hits: int
+    total: int
+    interval: Interval
+
+    def __str__(self) -> str:
+        estimate, low, high = (100 * value for value in self.interval)
+        return f"{self.hits}/{self.total} = {estimate:.1f}% [{low:.0f}, {high:.0f}]" if self.total else "-"
+
+
+def grouped(pairs: Iterable[tuple[str, T]]) -> dict[str, list[T]]:
+    """Return the values of each key, sorted by key."""
+    groups = defaultdict(list)
+    for key, value in pairs:
+        groups[key].append(value)
+    return dict(sorted(groups.items()))
+
+
+def bootstrap(statistic: Callable[[Sequence[T]], float], groups: Sequence[T], resamples: int = 1_000) -> Interval:
+    """Return a statistic of the groups with its percentile interval. Resamples on which it is NaN are left out."""
+    if not groups or math.isnan(estimate := statistic(groups)):
+        return Interval(math.nan, math.nan, math.nan)
+    generator = random.Random(0)
+    samples = (statistic(generator.choices(groups, k=len(groups))) for _ in range(resamples))
+    values = sorted(value for value in samples if not math.isnan(value))
+    tail = len(values) // 40
+    return Interval(estimate, values[tail], values[-tail - 1])
+
+
+def rate(cases: Iterable[tuple[str, bool]]) -> Rate:
+    """Return the rate of ``(group, is_hit)`` cases. The interval covers both Wilson's and a bootstrap that resamples whole groups."""
+    counts = [(sum(hits), len(hits)) for hits in grouped(cases).values()]
+    hits, total = sum(count for count, _ in counts), sum(size for _, size in counts)
+    interval = wilson(hits, total)
+    if not total:
+        return Rate(0, 0, interval)
+    clustered = bootstrap(lambda sample: sum(count for count, _ in sample) / sum(size for _, size in sample), counts)
+    return Rate(hits, total, Interval(interval.estimate, min(interval.low, clustered.low), max(interval.high, clustered.high)))
+
+
+def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
+    """Return the probability that a wrong output scores higher than a right one. Ties count half; NaN without both kinds."""
+    ordered = sorted(right)
+    pairs = len(ordered) * len(wrong)
+    return sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong) / (2 * pairs) if pairs else math.nan

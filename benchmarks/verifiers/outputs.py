@@ -1,0 +1,131 @@
+"""Loads model outputs with human labels, and records the verdicts of a verifier on them."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import random
+import re
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from agentraft_ray import VerificationResult, Verifier
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier import LabelledCase, VerdictKind
+from agentraft_ray.verifier.base import GIVEN, ask
+from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, score_of
+from benchmarks.terminal import progress_on
+
+__all__ = ["Row", "Verdict", "is_tuning", "load_rows", "rank_of", "spoil_calculation", "verify_rows"]
+
+_NUMBER = r"\d+(?:,\d{3})*(?:\.\d+)?"
+_UNIT = r"(?: ?(?:%|thousand|million|billion))?"
+_OPERATION = r"[ )]*(?:[-+*/×÷−]|x|\\times|\\div|\}\{)[ (\\$€£-]*\d"
+_CALCULATION = re.compile(
+    rf"\d{_UNIT}{_OPERATION}[\d,.]*{_UNIT}[ )}}]*\s*(?:=|≈|\\approx)[ *\\$€£-]*(?P<result>(?>{_NUMBER}))(?!{_UNIT}{_OPERATION})"
+)
+
+
+class Row(msgspec.Struct, frozen=True):
+    """One labelled output. `group` identifies its source document."""
+
+    id: str
+    set: str
+    group: str
+    goal: str
+    sources: dict[str, Any]
+    output: Any
+    wrong: bool
+
+
+class Verdict(msgspec.Struct, frozen=True):
+    """The verdict on one row. `rank` is for AUROC. `spoiled_kind` is the verdict on a copy with a wrong calculation, if one was made."""
+
+    id: str
+    set: str
+    group: str
+    wrong: bool
+    kind: VerdictKind
+    score: float
+    rank: float
+    cpu_s: float
+    reasoning: str = ""
+    spoiled_kind: VerdictKind | None = None
+
+
+def rank_of(verdict: VerificationResult) -> float:
+    """Return the score for AUROC. A fault or an abstention without a score ranks between passes and rejections."""
+    score = score_of(verdict)
+    return 0.5 if verdict.kind not in GIVEN and score == MAX_SCORE else score
+
+
+def is_tuning(group: str) -> bool:
+    """Return whether a source document is in the tuning part. The others are in the reporting part."""
+    return hashlib.sha256(group.encode()).digest()[0] % 2 == 0
+
+
+def load_rows(directory: Path) -> list[Row]:
+    """Return the rows of all files in a fixed random order. Raises InvalidConfig."""
+    rows = [row for pattern in ("*.jsonl", "*.jsonl.gz") for file in directory.glob(pattern) for row in _read(file)]
+    if not rows:
+        raise InvalidConfig(f"--data must be a directory with *.jsonl or *.jsonl.gz files, got {directory}. See benchmarks/README.md.")
+    return sorted(rows, key=lambda row: hashlib.sha256(row.id.encode()).digest())
+
+
+def _read(file: Path) -> Iterator[Row]:
+    with gzip.open(file) if file.suffix == ".gz" else file.open("rb") as lines:
+        for number, line in enumerate(lines, 1):
+            try:
+                if line.strip():
+                    yield msgspec.json.decode(line, type=Row)
+            except msgspec.MsgspecError as error:
+                raise InvalidConfig(f"{file}, line {number}: {error}. See benchmarks/README.md.") from error
+
+
+def spoil_calculation(output: str, seed: str) -> str | None:
+    """Change the result of the last written calculation by 5 to 30 %, there and wherever it is repeated. Return None without one."""
+    matches = list(_CALCULATION.finditer(output))
+    if not matches:
+        return None
+    result, start, generator = matches[-1]["result"], matches[-1].start("result"), random.Random(seed)
+    value, decimals = float(result.replace(",", "")), len(result.partition(".")[2])
+    change = max(value * generator.uniform(0.05, 0.3), 2 * 10**-decimals)  # more than a rounding error
+    spoiled = value - change if change < value and generator.random() < 0.5 else value + change
+    text = f"{spoiled:{',' * (',' in result)}.{decimals}f}"
+    return output[:start] + re.sub(rf"(?<!\d)(?<!\d[.,]){re.escape(result)}(?![.,]?\d)", text, output[start:])
+
+
+async def verify_rows(name: str, verifier: Verifier, rows: Sequence[Row]) -> list[Verdict]:
+    """Verify the rows one at a time. The verifier sees the set as the step's name, and never the label.
+
+    Raises:
+        RuntimeError: The verifier fails on a trivial output, for example because its model cannot be loaded.
+    """
+    warm_up = await ask(verifier, LabelledCase.of("Ann paid 3 EUR to a shop.", inputs={"note": "Ann paid 3 EUR."}).request)
+    if warm_up.kind is VerdictKind.FAULT:
+        raise RuntimeError(f"{name} failed: {warm_up.reasoning}")
+    verdicts = []
+    with progress_on(name) as progress:
+        for row in rows:
+            verdicts.append(await _verify(verifier, row))
+            progress(len(verdicts), len(rows))
+    return verdicts
+
+
+async def _verify(verifier: Verifier, row: Row) -> Verdict:
+    request = LabelledCase.of(row.output, goal=row.goal, step=row.set, inputs=row.sources).request
+    started = time.process_time()
+    verdict = await ask(verifier, request)
+    cpu_s, spoiled_kind = time.process_time() - started, None
+    can_spoil = isinstance(row.output, str) and not row.wrong and verdict.kind is not VerdictKind.REJECT
+    if can_spoil and (spoiled := spoil_calculation(row.output, row.id)):
+        spoiled_kind = (await ask(verifier, replace(request, output=spoiled))).kind
+    assert verdict.kind is not None
+    return Verdict(
+        row.id, row.set, row.group, row.wrong, verdict.kind, score_of(verdict), rank_of(verdict), cpu_s, verdict.reasoning, spoiled_kind
+    )
