@@ -25,7 +25,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "prices": ("genai_prices",),
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
-    "judge": ("numpy", "sklearn", "torch", "transformers", *_GROUNDING),
+    "judge": ("torch", "transformers", *_GROUNDING),
     "train": ("accelerate", "numpy", "peft", "torch", "transformers"),
     "vllm": ("vllm",),
     "vllm-client": ("aiohttp",),

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.completeness import CompletenessVerifier
     from agentraft_ray.verifier.completion import CompletionVerifier
     from agentraft_ray.verifier.composite import AllOf, CachedVerifier, QuorumVerifier
-    from agentraft_ray.verifier.entailment import EntailmentVerifier
+    from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
     from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
@@ -36,7 +36,7 @@ else:
             "completeness": "CompletenessVerifier",
             "completion": "CompletionVerifier",
             "composite": "AllOf CachedVerifier QuorumVerifier",
-            "entailment": "EntailmentVerifier",
+            "faithfulness": "FaithfulnessVerifier",
             "grounding": "GroundingVerifier given_to",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
@@ -63,8 +63,8 @@ __all__ = [
     "CompletenessVerifier",
     "Completion",
     "CompletionVerifier",
-    "EntailmentVerifier",
     "ErrorType",
+    "FaithfulnessVerifier",
     "GroundingVerifier",
     "LLMVerifier",
     "LabelledCase",

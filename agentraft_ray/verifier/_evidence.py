@@ -25,10 +25,13 @@ MAX_EVIDENCE_CHARS = 600
 
 _MAX_LINE_CHARS = 500
 _MAX_LABEL_KEYS = 3
+_MAX_FIELD_CHARS = 40
+_MIN_RECORD_FIELDS = 3
 _STEM_CHARS = 5
 _COVERED_WEIGHT = 0.25  # of a word that an already selected line contains
 _MAX_CANDIDATES = 40
 _CACHED_INDEXES = 8
+_FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 
 # Python's \w excludes combining marks, which are the vowels of Indic scripts.
 _MARKS = "\u0300-\u036f\u0610-\u061a\u064b-\u065f\u0900-\u0963\u0970-\u0dff"
@@ -103,7 +106,8 @@ class Evidence:
         lines: The lines, in the order of the sources.
         terms: The stems of each line.
         postings: For each stem, the positions of the lines that contain it.
-        flags: The key and value of each field that is true, false or null.
+        flags: The last key and the value of each field that is true, false or null.
+        is_record: Whether a large part of the sources consists of short fields.
     """
 
     def __init__(self, values: Iterable[tuple[str, str | bool | None]]) -> None:
@@ -111,9 +115,12 @@ class Evidence:
         self.terms: list[list[str]] = []
         self.flags: list[tuple[str, bool | None]] = []
         postings: dict[str, list[int]] = defaultdict(list)
-        for label, value in dict.fromkeys(values):
-            if label and not isinstance(value, str):
-                self.flags.append((label, value))
+        fields = 0
+        for place, value in dict.fromkeys(values):
+            label, flag = _label(place), _FLAGS.get(value.lower(), value) if isinstance(value, str) else value
+            if label and not isinstance(flag, str):
+                self.flags.append((place.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
+            fields += bool(label) and len(_text(value)) <= _MAX_FIELD_CHARS
             compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]  # TakeOut is written "takeout"
             for line in _lines(label, _text(value)):
                 self.terms.append(terms(line))
@@ -122,6 +129,7 @@ class Evidence:
                 self.lines.append(line)
                 compounds = []
         self.postings = dict(postings)
+        self.is_record = fields >= max(_MIN_RECORD_FIELDS, len(self.lines) / 4)
 
     @staticmethod
     def of(request: VerifyInput) -> Evidence:
@@ -173,10 +181,10 @@ _cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
 
 
 def _values(source: Any) -> Iterator[tuple[str, str | bool | None]]:
-    """Yield the label and value of each leaf, including the leaves of JSON text within a record."""
+    """Yield the path and value of each leaf, including the leaves of JSON text within a record."""
     for place, outer in leaves(source):
         for inner, leaf in leaves(structured(outer)):
-            yield _label(f"{place}.{inner}"), leaf if leaf is None or isinstance(leaf, bool) else _text(leaf)
+            yield f"{place}.{inner}", leaf if leaf is None or isinstance(leaf, bool) else _text(leaf)
 
 
 @functools.lru_cache(maxsize=4_096)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-__all__ = ["FUNCTION_WORDS", "NEGATIONS"]
+__all__ = ["FUNCTION_WORDS", "LANGUAGE_MARKERS", "NEGATIONS", "REPORTING_WORDS"]
 
 
 def _words(text: str) -> frozenset[str]:
@@ -32,3 +32,29 @@ FUNCTION_WORDS = NEGATIONS | _words("""
     sa ses leur leurs qu c aussi
     का के की को में से पर ने और या है हैं था थे थी यह वह ये वे इस उस एक भी ही कि जो लिए गया गई गए किया हुआ हुई होता होती
 """)
+
+# English words that a faithful text adds when it reports, connects or rephrases the statements of a source.
+REPORTING_WORDS = _words("""
+    passage summary summarize article text information context question answer overview data source document provided given based according
+    unable sure overall furthermore moreover finally therefore thus despite meanwhile specifically particularly generally especially
+    various variety several range multiple number certain different another others many more most
+    mention state describe discuss highlight said says report note suggest claim explain express indicate show reveal add point emphasize
+    conclude comment appear seem consider regard concern praise criticize complain recommend appreciate enjoy positive negative mixed
+    offer include involve contain feature locate available receive use make take give get follow lead result cause due know call find
+    allow help ensure need serve operate people person individual thing way type kind option aspect issue detail example experience
+""")
+
+# Frequent words that identify one of the languages written in Latin letters.
+LANGUAGE_MARKERS = {
+    word: language
+    for language, markers in {
+        "en": "the and of with that for from this are you",
+        "de": "der und ist nicht mit von für auf wir sie wird ein eine zum",
+        "es": "el los las y por pero está más fue",
+        "fr": "les et est une dans pour sur avec vous nous au",
+        "it": "di che della sono gli è nel alla",
+        "pt": "não uma com os em ao são foi",
+        "nl": "het een van niet voor op zijn wordt",
+    }.items()
+    for word in markers.split()
+}

@@ -114,7 +114,7 @@ def test_library_reports_missing_extras(python: Python) -> None:
         "GroundingVerifier()": "grounding",
         "CompletenessVerifier(sections=['Risks'])": "grounding",
         "RecomputeVerifier(len)": "grounding",
-        "EntailmentVerifier()": "judge",
+        "FaithfulnessVerifier()": "grounding",
         "SchemaVerifier({'type': 'object'})": "schema",
         "wrap(Pipeline([Step('a', str)]), encryption_key=bytes(32))": "encryption",
     }
@@ -129,11 +129,11 @@ for statement in {list(extras)!r}:
     except MissingExtra as error:
         assert isinstance(error, ImportError)
         print(error)
-for verifier in EntailmentVerifier(check=RulesVerifier()), VLLMVerifier("org/model", base_url="http://127.0.0.1:1"), LLMVerifier.openai():
+for verifier in VLLMVerifier("org/model", base_url="http://127.0.0.1:1"), LLMVerifier.openai():
     print(verifier.missing()[0])
 """
     reported = re.findall(r"pip install 'agentraft-ray\[(.*)\]'", output_of(python("-c", program)))
-    assert reported == [*extras.values(), "judge", "vllm-client", "openai"]
+    assert reported == [*extras.values(), "vllm-client", "openai"]
 
 
 @pytest.mark.parametrize(

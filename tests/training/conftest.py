@@ -6,7 +6,7 @@ import importlib.util
 
 import pytest
 
-NEEDS = ("torch", "transformers", "sklearn")
+NEEDS = ("torch", "transformers")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -83,7 +83,7 @@ def test_a_worker_loads_no_verifier_and_no_engine() -> None:
     code = "import sys, agentraft_ray.actors.worker; print([m for m in sys.modules if m.startswith('agentraft_ray.')])"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     assert "agentraft_ray._runtime.step_runner" in loaded
-    assert not [name for name in ("rules", "grounding", "llm", "entailment") if f"agentraft_ray.verifier.{name}'" in loaded]
+    assert not [name for name in ("rules", "grounding", "llm", "faithfulness") if f"agentraft_ray.verifier.{name}'" in loaded]
 
 
 def test_no_two_public_classes_have_one_name() -> None:

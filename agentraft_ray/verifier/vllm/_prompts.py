@@ -12,9 +12,9 @@ from typing import Any
 
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier._content import windows
+from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._prompt import CLASSES, LABELS, compact, request_text
 from agentraft_ray.verifier.base import VerifyInput
-from agentraft_ray.verifier.entailment import claims, passages
 
 __all__ = ["LABEL_PROMPT_VERSION", "LABEL_SYSTEM", "LETTERS", "JudgeForm", "form_of", "label_shares", "without_specials"]
 
@@ -84,8 +84,11 @@ class JudgeForm:
     def texts(self, request: VerifyInput) -> list[str]:
         """What is asked about each piece of the output, as JSON."""
         given = request_text(request, _GIVEN_CHARS_MAX)
-        pieces = claims(request.output) if self.by_claim else list(windows(compact(request.output), _WINDOW_CHARS, _WINDOW_CHARS // 12))
-        return [json.dumps(self.ask(passages(given, piece, _GIVEN_CHARS_MAX), piece), ensure_ascii=False) for piece in pieces]
+        claims = [sentence.text for sentence in sentences(request.output)] if self.by_claim else []
+        pieces = claims or list(windows(compact(request.output), _WINDOW_CHARS, _WINDOW_CHARS // 12))
+        evidence = Evidence.of(request) if len(given) > _GIVEN_CHARS_MAX else None
+        bodies = [self.ask(evidence.select(piece, _GIVEN_CHARS_MAX) if evidence else given, piece) for piece in pieces]
+        return [json.dumps(body, ensure_ascii=False) for body in bodies]
 
     def body(self, text: str) -> dict[str, Any]:
         """The request to a server, but for the name that the model has there."""

@@ -1,0 +1,233 @@
+"""The first stage of `FaithfulnessVerifier`: a logistic regression over the words that a sentence shares with its sources."""
+
+from __future__ import annotations
+
+import functools
+import heapq
+import itertools
+import math
+import re
+import unicodedata
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray.verifier._evidence import Evidence, content_terms, stem, words
+from agentraft_ray.verifier._function_words import FUNCTION_WORDS, LANGUAGE_MARKERS, NEGATIONS, REPORTING_WORDS
+from agentraft_ray.verifier._quoting import offending_values
+
+__all__ = ["BIAS", "WEIGHTS", "Features", "ScoredSentence", "is_translation", "output_score", "score_sentences", "sentence_risk"]
+
+_COUNTED_SENTENCES = 5  # a sum over all sentences would reject every long output
+_RISK_AT_HALF = 1.2  # the total risk that gives a score of 0.5; about a tenth of right outputs exceed it
+_SMOOTHING = 2  # added to the denominator of a share, so that a very short sentence is not extreme
+_MIN_LANGUAGE_MARKERS = 3
+_MIN_LANGUAGE_SHARE = 0.1
+_FIRST_NON_LATIN = "\u0370"
+_MIN_HEAD_CHARS = 5  # a shorter last word of a key, as in "take out", does not identify the field
+_NEGATION_REACH = 5  # words after a key
+_REPORTING = frozenset(map(stem, REPORTING_WORDS))
+_UNCERTAIN = frozenset(map(stem, ("information", "unknown", "specified", "unclear", "mentioned")))
+_CLAUSE_END = re.compile(r";|\b(?:but|while|although|though|however|whereas|aber|pero|mais)\b", re.IGNORECASE)
+
+
+class Features(NamedTuple):
+    """The inputs of the regression for one sentence, or their weights.
+
+    Attributes:
+        new_words: The logarithm of 1 plus the number of content words that are in no source.
+        new_pairs: The share of adjacent words that are not adjacent in any source.
+        unrelated_pairs: The share of adjacent, known content words that never occur in the same line.
+        unknown_value: 1 if grounding rejects a value or quotation in the sentence.
+        unknown_name: 1 if grounding doubts a name in the sentence.
+        field_conflict: 1 if the sentence contradicts a true or false field, or makes a statement about a null field.
+        field_in_text: 1 if other lines also mention that field, and may support the sentence.
+        from_record: 1 if the sources are largely records. A faithful sentence about a record has more new words.
+    """
+
+    new_words: float = 0.0
+    new_pairs: float = 0.0
+    unrelated_pairs: float = 0.0
+    unknown_value: float = 0.0
+    unknown_name: float = 0.0
+    field_conflict: float = 0.0
+    field_in_text: float = 0.0
+    from_record: float = 0.0
+
+
+# Printed by `python -m benchmarks.verifiers.fit_faithfulness`.
+WEIGHTS = Features(
+    new_words=1.06,
+    new_pairs=2.20,
+    unrelated_pairs=0.93,
+    unknown_value=1.91,
+    unknown_name=0.26,
+    field_conflict=3.92,
+    field_in_text=-1.15,
+    from_record=-1.51,
+)
+BIAS = -4.34
+
+
+class ScoredSentence(NamedTuple):
+    """The result of the first stage for one sentence.
+
+    Attributes:
+        text: The sentence.
+        features: Its features.
+        edit_risk: How much the sentence looks like a line of the sources with a small, meaningful change. The regression misses those.
+    """
+
+    text: str
+    features: Features
+    edit_risk: float
+
+    @property
+    def log_odds(self) -> float:
+        """The log odds that the sentence is unsupported."""
+        return BIAS + sum(weight * value for weight, value in zip(WEIGHTS, self.features, strict=True))
+
+
+def sentence_risk(log_odds: float, has_unknown_value: float) -> float:
+    """Return ``-log(P(supported))``. A value that grounding rejects is enough to put the output's score above 0.5."""
+    return max(math.log1p(math.exp(log_odds)), 1.05 * _RISK_AT_HALF * has_unknown_value)
+
+
+def output_score(risks: Iterable[float]) -> float:
+    """Return how suspect an output is, from 0 to 1 (exclusive), given the risks of its sentences."""
+    total = sum(heapq.nlargest(_COUNTED_SENTENCES, risks))
+    return total / (total + _RISK_AT_HALF)
+
+
+def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult) -> list[ScoredSentence]:
+    """Score the sentences of an output, given the verdict of `GroundingVerifier` on it. The words of a translation are ignored."""
+    index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
+    scored = [ScoredSentence(text, Features(), 0.0) if is_translated else index.compare(text) for text in sentences]
+    names = [line for line in grounding.evidence if line.startswith("name")]
+    with_name = _containing(sentences, names)
+    with_value = _containing(sentences, [line for line in grounding.evidence if line not in names])
+    if grounding.kind is VerdictKind.REJECT and not with_value:  # the value is masked as a credential
+        with_value = {max(range(len(scored)), key=lambda at: scored[at].log_odds)}
+    return [
+        one._replace(features=one.features._replace(unknown_value=at in with_value, unknown_name=at in with_name))
+        for at, one in enumerate(scored)
+    ]
+
+
+def is_translation(sentences: Sequence[str], evidence: Evidence) -> bool:
+    """Return whether the sentences are in a language or script that the sources hardly use."""
+    used, known = _languages(sentences), _index_of(evidence).languages
+    if min(used.total(), known.total()) < _MIN_LANGUAGE_MARKERS:
+        return False
+    return known[used.most_common(1)[0][0]] < _MIN_LANGUAGE_SHARE * known.total()
+
+
+def _languages(lines: Iterable[str]) -> Counter[str]:
+    found = (
+        unicodedata.name(word[0], "").partition(" ")[0] if word[0] >= _FIRST_NON_LATIN else LANGUAGE_MARKERS.get(word.lower())
+        for line in lines
+        for word in words(line)
+    )
+    return Counter(language for language in found if language and language != "LATIN")
+
+
+def _containing(sentences: Sequence[str], findings: Sequence[str]) -> set[int]:
+    """Return the positions of the sentences that contain a value named in these lines of a verdict's evidence."""
+    patterns = [re.compile(rf"(?<!\d)(?<!\d[.,]){re.escape(value)}(?![.,]?\d)") for value in offending_values(findings)]
+    return {at for at, text in enumerate(sentences) if any(pattern.search(text) for pattern in patterns)}
+
+
+class _Field(NamedTuple):
+    """A true, false or null field, with the words of its key that no other such key has."""
+
+    key: tuple[str, ...]
+    value: bool | None
+
+    def position_in(self, clause: Sequence[str], stems: Sequence[str]) -> int | None:
+        head = stem(self.key[-1])
+        if head in stems and (len(self.key[-1]) >= _MIN_HEAD_CHARS or all(stem(word) in stems for word in self.key)):
+            return stems.index(head)
+        compound = "".join(self.key)
+        return clause.index(compound) if compound in clause else None
+
+    def conflicts_with(self, clause: Sequence[str], stems: Sequence[str]) -> bool:
+        at = self.position_in(clause, stems)
+        if at is None:
+            return False
+        if self.value is None:
+            return _UNCERTAIN.isdisjoint(stems)
+        after = itertools.takewhile(lambda word: word != "and", clause[at : at + _NEGATION_REACH])
+        return self.value == _is_negated([*clause[:at], *after])
+
+
+def _fields(flags: Iterable[tuple[str, bool | None]]) -> list[_Field]:
+    """Return the fields that have one value. A key with several values belongs to different records, which are not told apart."""
+    values: dict[tuple[str, ...], set[bool | None]] = defaultdict(set)
+    for key, value in flags:
+        parts = [word.lower() for word in words(key)]
+        if not _is_negated(parts):
+            values[tuple(word for word in parts if word not in FUNCTION_WORDS)].add(value)
+    uses = Counter(word for key in values for word in key)
+    return [
+        _Field(tuple(word for word in key if uses[word] == 1) or key, *found) for key, found in values.items() if key and len(found) == 1
+    ]
+
+
+def _is_negated(text: Iterable[str]) -> bool:
+    return any(word.lower() in NEGATIONS for word in text)
+
+
+class _Index:
+    """The parts of the sources that the features need, computed once for all outputs."""
+
+    def __init__(self, evidence: Evidence) -> None:
+        self._evidence = evidence
+        self._pairs = {pair for line in evidence.terms for pair in itertools.pairwise(line)}
+        self._fields = _fields(evidence.flags)
+        self.languages = _languages(evidence.lines)
+
+    def compare(self, text: str) -> ScoredSentence:
+        postings, content = self._evidence.postings, content_terms(text)
+        new = {term for term in content if term not in postings and term not in _REPORTING and not term[0].isdecimal()}
+        known = [term for term in content if term in postings]
+        closest = next(self._evidence.ranked(known), None)
+        known_pairs = [pair for pair in itertools.pairwise(content) if pair[0] in postings and pair[1] in postings]
+        conflicts = list(self._conflicts(text))
+        features = Features(
+            new_words=math.log1p(len(new)),
+            new_pairs=_share([pair not in self._pairs for pair in itertools.pairwise(map(stem, words(text)))]),
+            unrelated_pairs=_share([set(postings[first]).isdisjoint(postings[second]) for first, second in known_pairs]),
+            field_conflict=bool(conflicts),
+            field_in_text=bool(conflicts) and all(len(postings.get(stem(field.key[-1]), ())) > 1 for field in conflicts),
+            from_record=self._evidence.is_record,
+        )
+        return ScoredSentence(text, features, 0.0 if closest is None else _edit_risk(text, self._evidence.lines[closest], known))
+
+    def _conflicts(self, text: str) -> Iterator[_Field]:
+        for part in _CLAUSE_END.split(text) if self._fields else ():
+            clause = [word.lower() for word in words(part)]
+            stems = [stem(word) for word in clause]
+            yield from (field for field in self._fields if field.conflicts_with(clause, stems))
+
+
+_index_of = functools.lru_cache(maxsize=8)(_Index)
+
+
+def _share(flags: Sequence[bool]) -> float:
+    return sum(flags) / (len(flags) + _SMOOTHING)
+
+
+def _edit_risk(text: str, line: str, known: Iterable[str]) -> float:
+    """Return the overlap of a sentence with its closest line, multiplied by the signs that the meaning has changed."""
+    own, other = words(text), words(line)
+    content, shared = content_terms(text), content_terms(line)
+    common = [term for term in dict.fromkeys(content) if term in shared]
+    values = {stem(word) for at, word in enumerate(own) if word[0].isdecimal() or (at and word[0].isupper())}
+    signs = (
+        2 * (_is_negated(own) != _is_negated(other)),
+        2 * bool(values.intersection(known).difference(map(stem, other))),  # a number or name from another line
+        common != sorted(common, key=shared.index),
+        len(common) < len(set(content)),
+    )
+    return sum(signs) * len(common) / (len(set(content)) + _SMOOTHING)
