@@ -20,7 +20,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-agents conformance sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-servers test-agents conformance sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -99,6 +99,16 @@ vllm-env: ## install vLLM for machines without a GPU into .venv-vllm, for `make 
 
 test-vllm: vllm-env ## test verifiers on a real vLLM engine, and the judges that learn, in an environment of their own (ARGS="-k name ...")
 	@.venv-vllm/bin/python -m pytest tests/vllm tests/training $(ARGS)
+
+# One prefix for each program: their packages ship incompatible builds of libggml.
+SERVERS := build/model-servers
+$(SERVERS)/ollama:
+	@micromamba create --yes --quiet --prefix $(abspath $@) --channel conda-forge 'ollama=0.24.0=cpu*'
+$(SERVERS)/llama.cpp:
+	@micromamba create --yes --quiet --prefix $(abspath $@) --channel conda-forge 'llama.cpp=9222=cpu*'
+
+test-servers: $(READY) $(SERVERS)/ollama $(SERVERS)/llama.cpp ## test LLMVerifier on real Ollama and llama.cpp with a tiny model; needs micromamba
+	@MODEL_SERVERS=$(abspath $(SERVERS)) $(BIN)/python -m pytest tests/model_servers $(ARGS)
 
 test-agents: $(READY) ## test the adapters whose frameworks ask for older packages than ours, in .venv-agents (ARGS="-k name ...")
 	@$(BIN)/python -m benchmarks.environments agents

@@ -7,12 +7,18 @@ has a time-out: only the coordinator retries. Every outcome at a provider become
 from __future__ import annotations
 
 import importlib
+import os
+import re
 import time
-from typing import Any
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, TypeVar
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.base import Completion, ProviderConfig, StopReason
 from agentraft_ray._providers.connections import ProviderConnections, current_visit
+from agentraft_ray._providers.context_window import filled_context
 from agentraft_ray._providers.models import DEFAULT_MODELS, ModelTraits, accepts_temperature, adapted, traits_of
 from agentraft_ray._providers.registry import (
     LOCAL,
@@ -21,6 +27,7 @@ from agentraft_ray._providers.registry import (
     PROVIDERS,
     FoundModel,
     Provider,
+    base_url_in,
     choose,
     find,
     secrets_of,
@@ -43,13 +50,20 @@ __all__ = [
     "ProviderLimits",
     "StopReason",
     "accepts_temperature",
+    "base_url_in",
+    "call",
     "choose",
     "complete",
     "find",
+    "output_limit",
     "secrets_of",
+    "without_secrets",
 ]
 
-MAX_ADAPTATIONS = 6  # request options that a server may reject before the request fails; each is omitted from then on
+T = TypeVar("T")
+
+MAX_ADAPTATIONS = 8  # request options that a server may reject before the request fails; each is omitted from then on
+_THINKING_TAG = re.compile(r"\s*[<\[◁]")  # such as <think>, if the server leaves the thinking in the text
 
 
 async def complete(config: ProviderConfig, system: str, user: str, left_s: float) -> Completion | VerifierFault:
@@ -57,6 +71,15 @@ async def complete(config: ProviderConfig, system: str, user: str, left_s: float
 
     What a server says that it does not know is left out, and remembered; that takes another request at once.
     """
+
+    async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
+        return await _send(client, current_visit().connections, config, system, user, timeout_s)
+
+    return await call(config, send, left_s)
+
+
+async def call(config: ProviderConfig, send: Callable[[Any, float], Awaitable[T | VerifierFault]], left_s: float) -> T | VerifierFault:
+    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limiter and breaker of `config.endpoint`."""
     known = PROVIDERS.get(config.provider)
     if known is None:
         raise InvalidConfig(f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
@@ -69,11 +92,19 @@ async def complete(config: ProviderConfig, system: str, user: str, left_s: float
         except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
         limiter = connections.rate_limiter(config.endpoint, config.limits)
+        return await limiter.ask(connections.guard, partial(send, client), max(0.0, left_s - (time.monotonic() - started)))
 
-        async def send(timeout_s: float) -> Completion | VerifierFault:
-            return await _send(client, connections, config, system, user, timeout_s)
 
-        return await limiter.ask(connections.guard, send, max(0.0, left_s - (time.monotonic() - started)))
+def output_limit(config: ProviderConfig) -> int:
+    """Return the output limit of the next request. It grows after a model has run out of tokens while thinking."""
+    return config.output_token_limit(_traits(current_visit().connections, config))
+
+
+def without_secrets(text: str, config: ProviderConfig) -> str:
+    """Return `text` with the provider's keys masked. Servers quote keys in errors, and verdicts are stored in the log."""
+    for key in (config.api_key, *secrets_of(config.provider, os.environ)):
+        text = text.replace(key, "[key]") if key else text
+    return text
 
 
 async def _send(
@@ -89,13 +120,20 @@ async def _send(
         if other is None:
             break
         connections.traits[config.endpoint] = other
+    if isinstance(answer, VerifierFault) or answer.stop is not StopReason.TRUNCATED or config.is_probe:
+        return answer
+    if filled_context(config, answer, config.output_token_limit(traits)):
+        detail = f"the server's context was full after {answer.tokens_in + answer.tokens_out} tokens. Increase its context size."
+        return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
+    if answer.has_thinking or answer.tokens_reasoning or _THINKING_TAG.match(answer.text):
+        connections.traits[config.endpoint] = _traits(connections, config)._replace(ran_out_thinking=True)
     return answer
 
 
 def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTraits:
     found = connections.traits.get(config.endpoint)
     if found is None:
-        found = connections.traits[config.endpoint] = traits_of(config.provider, config.model, compatible=config.base_url is not None)
+        found = connections.traits[config.endpoint] = traits_of(config.provider, config.model, compatible=config.is_third_party)
     return found
 
 

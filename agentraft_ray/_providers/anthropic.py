@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from typing import Any
 
 from agentraft_ray._providers.base import (
@@ -39,7 +40,10 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
     """A client of the place that `config` names."""
     import anthropic  # noqa: PLC0415 - an extra
 
-    return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, config.api_key)
+    key = config.api_key
+    if key is None and config.is_third_party and not (os.environ.get("ANTHROPIC_API_KEY") or os.environ.get("ANTHROPIC_AUTH_TOKEN")):
+        key = "none"  # self-hosted servers need no key, but the SDK requires one
+    return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, key)
 
 
 class AnthropicClient(SdkClient):
@@ -116,6 +120,7 @@ def _completion(message: Any) -> Completion:
         tokens_cached=cached,
         tokens_cache_write=usage.cache_creation_input_tokens or 0,
         tokens_reasoning=thinking or 0,
+        has_thinking=any(block.type == "thinking" for block in message.content),
         model=message.model or "",
         detail=(getattr(details, "explanation", None) or "") if details is not None else "",
     )

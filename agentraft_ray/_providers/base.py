@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from agentraft_ray._outages import outage_of, retry_after_s
-from agentraft_ray._providers.models import ModelTraits, Thinking
+from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -21,6 +21,7 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
     "MAY_BE_BILLED",
+    "OFFICIAL_HOSTS",
     "VERDICT_NAME",
     "VERDICT_PURPOSE",
     "VERDICT_SCHEMA",
@@ -31,8 +32,12 @@ __all__ = [
     "StopReason",
     "fault_of_raise",
     "fault_of_status",
+    "is_shared_context_full",
     "read",
 ]
+
+OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
+_PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
 
 @dataclass(frozen=True)
@@ -47,6 +52,14 @@ class ProviderConfig:
     temperature: float | None = 0.0
     max_tokens: int = 400
     limits: ProviderLimits = field(default_factory=ProviderLimits)
+    is_probe: bool = False  # only the token count of the prompt is needed
+
+    @cached_property
+    def is_third_party(self) -> bool:
+        """Whether another server, such as Ollama or a gateway, implements the protocol of OpenAI or Anthropic."""
+        host = urlsplit(self.base_url or "").hostname
+        official = OFFICIAL_HOSTS.get(self.provider)
+        return host is not None and official is not None and not f".{host}".endswith(f".{official}")
 
     @cached_property
     def endpoint(self) -> str:
@@ -60,8 +73,10 @@ class ProviderConfig:
         return self.provider, self.api_key, self.region, self.base_url, self.limits
 
     def output_token_limit(self, traits: ModelTraits) -> int:
-        """The limit to ask for: one that thinks has room for that too."""
-        return self.max_tokens + (self.limits.thinking_tokens if traits.thinking is Thinking.LEAST else 0)
+        """Return the output limit of a request, including tokens for thinking if the model needs them."""
+        if self.is_probe:
+            return _PROBE_TOKENS
+        return self.max_tokens + (self.limits.thinking_tokens if traits.needs_thinking_tokens else 0)
 
 
 class StopReason(str, Enum):
@@ -101,6 +116,8 @@ class Completion:
     detail: str = ""
     tokens_cache_write: int = 0  # included in `tokens_in`
     service_tier: str | None = None
+    has_thinking: bool = False  # some servers return the thinking without counting it in `tokens_reasoning`
+    fingerprint: str = ""  # OpenAI's `system_fingerprint`, which identifies the server software
 
 
 class SdkClient:
@@ -184,9 +201,13 @@ _CODES = {
     "content_policy_violation": FaultKind.FILTERED,
 }
 _TOO_LONG = re.compile(
-    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window)|exceeds? the maximum number of tokens",
+    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window|size)"
+    r"|exceeds? the maximum number of tokens",
     re.IGNORECASE,
 )
+_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceed_context_size_error|exceeds the available context size")  # llama.cpp, with any status
+_SHARED_CONTEXT_FULL = re.compile(r"context size has been exceeded", re.IGNORECASE)
+_SHARED_CONTEXT_PAUSE_S = 1.0
 _TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "ssl", "urllib3")
 
 
@@ -195,7 +216,9 @@ def fault_of_status(
 ) -> VerifierFault:
     """The fault that an HTTP answer is. `said` = its message, `code` = the error's name in its body, `after_s` = when its body says to ask
     again; a header takes precedence, and a past time is ignored."""
-    kind = _CODES.get(code) or _STATUSES.get(status)
+    kind = FaultKind.TOO_LONG if _PROMPT_EXCEEDS_CONTEXT.search(said) else _CODES.get(code) or _STATUSES.get(status)
+    if kind is None and status >= 500 and _SHARED_CONTEXT_FULL.search(said):
+        kind, after_s = FaultKind.OVERLOADED, _SHARED_CONTEXT_PAUSE_S
     if kind is None:
         kind = FaultKind.SERVER_ERROR if status >= 500 else FaultKind.BAD_REQUEST if status >= 400 else FaultKind.MALFORMED
     if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(said):
@@ -204,6 +227,11 @@ def fault_of_status(
     found_s = retry_after_s({name.lower(): value for name, value in headers.items()}) if is_a_matter_of_time else None
     message = _line(" ".join(filter(None, (str(status), code, said))))
     return VerifierFault(kind, message, source, found_s or after_s or None, status)
+
+
+def is_shared_context_full(fault: VerifierFault) -> bool:
+    """Return True if llama.cpp aborted a request because concurrent requests filled the context that its slots share."""
+    return fault.kind is FaultKind.OVERLOADED and bool(_SHARED_CONTEXT_FULL.search(fault.message))
 
 
 def fault_of_raise(error: BaseException, source: str) -> VerifierFault:

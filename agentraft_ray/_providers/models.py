@@ -41,13 +41,30 @@ class Thinking(str, Enum):
 
 
 class ModelTraits(NamedTuple):
-    """How a model is asked. `system`: it takes a system prompt. `new_limit`: max_tokens has OpenAI's newer name."""
+    """The request options that a model needs.
+
+    Attributes:
+        mechanism: How the reply is constrained to the form of a verdict.
+        thinking: The reasoning setting to send.
+        temperature: Whether the model accepts a temperature.
+        system: Whether the model accepts a system prompt.
+        new_limit: Whether the output limit is named ``max_completion_tokens``.
+        ran_out_thinking: Whether the model has used up its output limit by thinking, despite `thinking`.
+        template_options: Whether the server may accept ``chat_template_kwargs``, as llama.cpp and vLLM do.
+    """
 
     mechanism: Mechanism
     thinking: Thinking = Thinking.AS_IS
     temperature: bool = True
     system: bool = True
     new_limit: bool = False
+    ran_out_thinking: bool = False
+    template_options: bool = False
+
+    @property
+    def needs_thinking_tokens(self) -> bool:
+        """Whether the output limit must include tokens for thinking."""
+        return self.thinking is Thinking.LEAST or self.ran_out_thinking
 
 
 _SCHEMA = ModelTraits(Mechanism.SCHEMA)
@@ -95,15 +112,19 @@ _MANNERS: dict[str, tuple[tuple[str, ModelTraits], ...]] = {
     ),
 }
 
-# vLLM, Ollama, gateways: a model of OpenAI's is asked as there, and what the others know is found out by asking.
-_MANNERS["compatible"] = (*_MANNERS["openai"][:-1], ("", _SCHEMA))
+# vLLM, Ollama and gateways. Only OpenAI's reasoning models require max_completion_tokens, which Ollama ignores. Ollama's models are often
+# aliased to the names of older OpenAI models.
+_MANNERS["compatible"] = (
+    *(row for row in _MANNERS["openai"] if not row[1].temperature),
+    ("", _SCHEMA._replace(thinking=Thinking.OFF, template_options=True)),
+)
 
 # What a 400 speaks of -> what is left out.
 _FORMAT_WORDS = re.compile(
     r"response_?format|json_?schema|output_?(?:config|format)|text_?format|structured.?output|guided|response_?mime", re.IGNORECASE
 )
 _TOOL_WORDS = re.compile(r"tool", re.IGNORECASE)
-_THINKING_WORDS = re.compile(r"thinking|reasoning|effort", re.IGNORECASE)
+_THINKING_WORDS = re.compile(r"think|reasoning|effort", re.IGNORECASE)
 _LESS_STRICT: dict[str, dict[Mechanism, Mechanism]] = {
     "openai": {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT},
     "gemini": {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT},
@@ -124,6 +145,8 @@ def adapted(provider: str, traits: ModelTraits, said: str) -> ModelTraits | None
         return traits._replace(temperature=False)
     if "max_completion_tokens" in said or ("max_tokens" in said and "not supported" in said):
         return traits._replace(new_limit=not traits.new_limit) if provider == "openai" else None
+    if traits.template_options and traits.ran_out_thinking and ("chat_template_kwargs" in said or "enable_thinking" in said):
+        return traits._replace(template_options=False)
     if traits.thinking is not Thinking.AS_IS and _THINKING_WORDS.search(said):
         return traits._replace(thinking=Thinking.LEAST if traits.thinking is Thinking.OFF else Thinking.AS_IS)
     is_about_form = _FORMAT_WORDS.search(said) or (traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(said))

@@ -54,6 +54,8 @@ class OpenAIClient(SdkClient):
             options["response_format"] = _FORMATS[traits.mechanism]
         if traits.thinking in _EFFORTS:
             options["reasoning_effort"] = _EFFORTS[traits.thinking]
+        if traits.ran_out_thinking and traits.template_options:  # llama.cpp ignores reasoning_effort
+            options["extra_body"] = {"chat_template_kwargs": {"enable_thinking": False}}
         if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
         messages = [{"role": "system", "content": system}, {"role": "user", "content": user}]
@@ -81,6 +83,7 @@ def _completion(response: Any) -> Completion:
         stop = StopReason.REFUSED
     cached = usage.prompt_tokens_details if usage else None
     reasoning = usage.completion_tokens_details if usage else None
+    thinking = getattr(message, "reasoning", None) or getattr(message, "reasoning_content", None)  # Ollama and vLLM; llama.cpp
     return Completion(
         text=(message.content or "") if message is not None else "",
         tokens_in=(usage.prompt_tokens or 0) if usage else 0,
@@ -92,4 +95,6 @@ def _completion(response: Any) -> Completion:
         tokens_reasoning=(reasoning.reasoning_tokens or 0) if reasoning else 0,
         model=response.model or "",
         detail=refusal or "",
+        has_thinking=bool(thinking),
+        fingerprint=response.system_fingerprint or "",
     )

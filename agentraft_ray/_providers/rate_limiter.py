@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Literal, Protocol, TypeVar
 
+from agentraft_ray._providers.base import is_shared_context_full
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -25,6 +26,7 @@ _MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
 RATE_LIMIT_PAUSE_S = 2.0
 _MAX_RATE_LIMIT_PAUSE_S = 60.0
 QUOTA_PAUSE_S = 300.0
+_SERIAL_S = 300.0  # how long requests are sent one at a time after they have overfilled a shared context
 
 
 class EndpointGuard(Protocol):
@@ -73,6 +75,7 @@ class RateLimiter:
         self.in_flight = 0
         self._waiting: deque[asyncio.Future[VerifierFault | None]] = deque()
         self._limited_in_a_row = 0
+        self._serial_until = 0.0  # on the event loop's clock
         self._why = ""  # what shut it last, as far as this process knows
 
     @property
@@ -185,10 +188,13 @@ class RateLimiter:
 
     def _learn(self, guard: EndpointGuard, answer: T | VerifierFault) -> tuple[T | VerifierFault, Outcome]:
         """The answer, with the time to ask again if it pauses the provider, and its outcome for the breaker."""
+        now = asyncio.get_running_loop().time()
         if not isinstance(answer, VerifierFault):
-            self.window = min(self.limits.max_concurrency, 2 * self.window)
+            self.window = 1 if now < self._serial_until else min(self.limits.max_concurrency, 2 * self.window)
             self._limited_in_a_row = 0
             return answer, "success"
+        if is_shared_context_full(answer):
+            self._serial_until = now + _SERIAL_S
         pause_s = self._pause_s(answer)
         if pause_s is not None:
             self.window = 1

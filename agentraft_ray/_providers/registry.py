@@ -8,11 +8,23 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
+from agentraft_ray._providers.base import OFFICIAL_HOSTS
 from agentraft_ray._providers.models import DEFAULT_MODELS
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.extras import install_command, missing_modules
 
-__all__ = ["LOCAL", "MODEL_VARIABLE", "PROVIDERS", "PROVIDER_VARIABLE", "FoundModel", "Provider", "choose", "find", "secrets_of"]
+__all__ = [
+    "LOCAL",
+    "MODEL_VARIABLE",
+    "PROVIDERS",
+    "PROVIDER_VARIABLE",
+    "FoundModel",
+    "Provider",
+    "base_url_in",
+    "choose",
+    "find",
+    "secrets_of",
+]
 
 
 class Provider(NamedTuple):
@@ -92,13 +104,25 @@ _OFF = ("", "0", "false", "no", "off")
 _warned: set[str] = set()
 _log = logging.getLogger("agentraft_ray")
 
-# The variables that redirect each provider's SDK, and the host that it uses without them.
-_ENDPOINTS = {
-    "bedrock": (("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"), ""),
-    "openai": (("OPENAI_BASE_URL",), "api.openai.com"),
-    "anthropic": (("ANTHROPIC_BASE_URL",), "api.anthropic.com"),
-    "gemini": (("GOOGLE_GEMINI_BASE_URL",), ""),
+# The variables that redirect each provider's SDK.
+_URL_VARIABLES = {
+    "bedrock": ("AWS_ENDPOINT_URL_BEDROCK_RUNTIME", "AWS_ENDPOINT_URL"),
+    "openai": ("OPENAI_BASE_URL",),
+    "anthropic": ("ANTHROPIC_BASE_URL",),
+    "gemini": ("GOOGLE_GEMINI_BASE_URL",),
 }
+
+
+def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
+    """Return the URL of the server that replaces OpenAI or Anthropic according to `environ`, if any.
+
+    The endpoints of Bedrock and Gemini are left to their SDKs, which also consult profiles and other settings.
+    """
+    return _url_in(provider, environ) if provider in OFFICIAL_HOSTS else None
+
+
+def _url_in(provider: str, environ: Mapping[str, str]) -> str | None:
+    return next((environ[name] for name in _URL_VARIABLES[provider] if environ.get(name)), None)
 
 
 class FoundModel(NamedTuple):
@@ -166,7 +190,7 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
     if provider is None:
         problem = f"is unknown: use one of {', '.join(PROVIDERS)}, local for a model of your own, or none for rules only"
     else:
-        problem = provider.missing(environ)
+        problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
     if not problem:
         return
     raise VerifierUnavailable(f"{asked} {problem}", provider=name)
@@ -188,9 +212,7 @@ def _announce(found: FoundModel, environ: Mapping[str, str]) -> None:
 
 
 def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
-    variables, host = _ENDPOINTS[found.provider]
-    url = next((environ[name] for name in variables if environ.get(name)), "")
-    host = urlsplit(url).netloc.rpartition("@")[2] or host
+    host = urlsplit(_url_in(found.provider, environ) or "").netloc.rpartition("@")[2] or OFFICIAL_HOSTS.get(found.provider)
     region = "region chosen by the provider"
     if found.provider == "bedrock":
         region = f"region {found.region or _configured_aws_region()}"

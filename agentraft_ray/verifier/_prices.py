@@ -163,7 +163,7 @@ _BYTES_PER_TOKEN_MIN = 3  # of UTF-8, before a call: English has 4 to 5, Chinese
 
 
 class Billing:
-    """The price list for one model, with the user's own prices first. `max_tokens` bounds its answers, thinking included."""
+    """The price list for one model, with the user's own prices first. `max_tokens` is the usual output limit."""
 
     def __init__(self, provider: str, model: str, max_tokens: int, prices: PriceTable | None, base_url: str | None = None) -> None:
         self._provider = provider
@@ -172,12 +172,13 @@ class Billing:
         self._prices = checked_prices(prices)
         self._base_url = base_url
 
-    async def most(self, prompt: str) -> Cost:
-        """What a call costs at the most, going by the length of its prompt."""
+    async def most(self, prompt: str, max_tokens: int | None = None) -> Cost:
+        """Return the highest expected cost of a call. `max_tokens` replaces the usual output limit."""
+        tokens_out = self._max_tokens if max_tokens is None else max_tokens
         if self._provider != OWN_CALL:
             await load_catalogue()
         tokens_in = len(prompt.encode("utf-8", "replace")) // _BYTES_PER_TOKEN_MIN + 1
-        return Cost(tokens_in + self._max_tokens, self._usd(Completion("", tokens_in, self._max_tokens)))
+        return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:
         """The cost of a call that ended with `answer` (a completion, a text, a fault); None if unknown."""

@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from typing import Any, Self
 
 import msgspec
@@ -20,12 +21,15 @@ from agentraft_ray._providers import (
     Completion,
     FoundModel,
     ProviderConfig,
+    StopReason,
+    base_url_in,
     choose,
     complete,
     find,
-    secrets_of,
+    output_limit,
+    without_secrets,
 )
-from agentraft_ray._providers.models import traits_of
+from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._tracebacks import described
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
@@ -43,7 +47,7 @@ from agentraft_ray.taxonomy import (
 )
 from agentraft_ray.verifier._content import render, windows
 from agentraft_ray.verifier._parse import Judgement, ParseFailure, parse_reply
-from agentraft_ray.verifier._prices import OWN_CALL, Billing, PriceTable
+from agentraft_ray.verifier._prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray.verifier._prompt import CONTEXT_CHARS_MAX, PROMPT_VERSION, PromptContext, question, system_prompt, user_prompt
 from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
@@ -73,6 +77,9 @@ class LLMVerifier(ThresholdVerifier):
     `max_windows` windows is not judged: the verifier abstains. It abstains if asking again would not help: the model refuses, a filter of
     the provider blocks, the prompt is too long for the model, or there is no time for all windows. Of the task's goal, its inputs, the
     step's calls and earlier outputs, `context_chars` are shown; what was omitted is listed in the verdict's evidence.
+
+    ``OPENAI_BASE_URL`` and ``ANTHROPIC_BASE_URL`` are defaults for `base_url`. The verifier also abstains if the server at that URL
+    truncates the prompt silently, as Ollama does. Detecting this can take extra requests, which count toward the verdict's cost.
 
     `rubric` adds your own criteria, such as a policy, to the model's instructions. It is part of the verifier's identity. It is trusted,
     so do not build it from the input of a run.
@@ -127,13 +134,9 @@ class LLMVerifier(ThresholdVerifier):
         self._context_chars = context_chars
         self._window = (window_chars, window_overlap_chars)
         self._max_windows = max_windows
-        self._config = ProviderConfig(
-            provider, self.model, api_key, region, base_url, temperature, max_tokens, ProviderLimits() if limits is None else limits
-        )
-        answer_tokens = max_tokens
-        if complete_fn is None:
-            answer_tokens = self._config.output_token_limit(traits_of(provider, self.model, compatible=base_url is not None))
-        self._billing = Billing(provider, self.model, answer_tokens, prices, base_url)
+        self._prices = checked_prices(prices)
+        config = ProviderConfig(provider, self.model, api_key, region, base_url, temperature, max_tokens, limits or ProviderLimits())
+        self._initial_config = self._with_url_from_environment(config)
         self._set_threshold(pass_threshold)
 
     @classmethod
@@ -166,6 +169,19 @@ class LLMVerifier(ThresholdVerifier):
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, max_tokens={self._max_tokens},"
             f" pass_threshold={self._threshold}, window={self._window}, context={self._context_chars}{self._rubric})"
         )
+
+    @property
+    def _config(self) -> ProviderConfig:
+        """The request settings. If no URL was known at construction, the environment of this process, such as a cluster node, counts."""
+        return self._with_url_from_environment(self._initial_config)
+
+    def _with_url_from_environment(self, config: ProviderConfig) -> ProviderConfig:
+        url = base_url_in(self.provider, os.environ) if config.base_url is None and self._complete_fn is None else None
+        return config if url is None else replace(config, base_url=url)
+
+    @property
+    def _billing(self) -> Billing:
+        return Billing(self.provider, self.model, self._max_tokens, self._prices, self._config.base_url)
 
     def missing(self) -> tuple[str, ...]:
         if self._complete_fn is not None:
@@ -225,33 +241,52 @@ class LLMVerifier(ThresholdVerifier):
         return prepared
 
     async def _judge(self, user: str, timeout_s: float, spending: Spending) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
-        """What the model said, or why it was not asked."""
+        """Return the model's judgement of one window, or the reason why there is none."""
+        config, deadline = self._config, time.monotonic() + timeout_s
+
+        async def probe(system: str, user: str) -> Completion | VerifierFault:
+            reply = await self._request(replace(config, is_probe=True), system, user, deadline, spending)
+            assert isinstance(reply, (Completion, VerifierFault))
+            return reply
+
         try:
-            with spending.call(await self._billing.most(self._system + user)) as call:
-                try:
-                    completion = await self._complete(self._system, user, timeout_s)
-                except AgentRaftError as problem:
-                    call.cost = FREE
-                    return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
-                except Exception as problem:  # noqa: BLE001 - the boundary: SDKs and users' functions raise anything
-                    return VerifierFault(FaultKind.OTHER, self._without_key(described(problem, _REASON_CHARS_MAX)), self._source)
-                call.cost = self._billing.cost(completion, self._system + user)
+            limit = self._output_limit(config)
+            reply = await self._request(config, self._system, user, deadline, spending)
+            if isinstance(reply, Completion) and reply.stop is StopReason.TRUNCATED and self._output_limit(config) > limit:
+                reply = await self._request(config, self._system, user, deadline, spending)  # now with tokens for thinking
+            if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG and self._complete_fn is None:
+                reply = await truncation_of(config, self._system, user, reply, probe) or reply
         except BudgetExhausted as short:
             return short
-        if isinstance(completion, VerifierFault):
-            return msgspec.structs.replace(completion, message=self._without_key(completion.message))
-        return self._read(completion) if isinstance(completion, Completion) else parse_reply(completion)
+        if isinstance(reply, VerifierFault):
+            return msgspec.structs.replace(reply, message=without_secrets(reply.message, config))
+        return self._read(reply) if isinstance(reply, Completion) else parse_reply(reply)
+
+    async def _request(self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending) -> object:
+        """Send one request and charge it to `spending`. Raises BudgetExhausted if the budget does not cover it."""
+        billing = self._billing
+        with spending.call(await billing.most(system + user, self._output_limit(config))) as call:
+            try:
+                if self._complete_fn is not None:
+                    reply = await in_thread(self._complete_fn, system, user)
+                else:
+                    reply = await complete(config, system, user, max(0.001, deadline - time.monotonic()))
+            except AgentRaftError as problem:
+                call.cost = FREE
+                return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
+            except Exception as problem:  # noqa: BLE001 - the boundary: SDKs and users' functions raise anything
+                return VerifierFault(FaultKind.OTHER, described(problem, _REASON_CHARS_MAX), self._source)
+            call.cost = billing.cost(reply, system + user)
+        return reply
+
+    def _output_limit(self, config: ProviderConfig) -> int:
+        return self._max_tokens if self._complete_fn is not None else output_limit(config)
 
     def _read(self, completion: Completion) -> Judgement | ParseFailure | VerifierFault:
         kind = completion.stop.fault
         if kind is not None:
             return VerifierFault(kind, completion.detail or f"the model stopped: {completion.stop.value}", self._source)
         return parse_reply(completion.text if completion.verdict is None else json.dumps(completion.verdict))
-
-    async def _complete(self, system: str, user: str, timeout_s: float) -> object:
-        if self._complete_fn is not None:
-            return await in_thread(self._complete_fn, system, user)
-        return await complete(self._config, system, user, timeout_s)
 
     def _rejects(self, judgement: Judgement) -> bool:
         return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
@@ -288,12 +323,6 @@ class LLMVerifier(ThresholdVerifier):
 
     def _time_of(self, request: VerifyInput) -> float:
         return _ANSWERS_BY * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
-
-    def _without_key(self, text: str) -> str:
-        """`text` without the key, given or from the environment: servers quote it, and what a verdict says stays in the log."""
-        for key in (self._api_key, *secrets_of(self.provider, os.environ)):
-            text = text.replace(key, "[key]") if key else text
-        return text
 
 
 def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:
