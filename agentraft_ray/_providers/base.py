@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._outages import outage_of, retry_after_s
@@ -35,6 +35,8 @@ __all__ = [
     "is_shared_context_full",
     "read",
 ]
+
+T = TypeVar("T")
 
 OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
 _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
@@ -250,8 +252,8 @@ def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
     return VerifierFault(kind, _line(brief(error)), source)
 
 
-def read(reader: Callable[[Any], Completion], answer: Any, source: str) -> Completion | VerifierFault:
-    """The completion in an answer, or the fault that it has not the form that its provider describes."""
+def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFault:
+    """Return ``reader(answer)``, or a MALFORMED fault if the response does not have the documented form."""
     try:
         return reader(answer)
     except (AttributeError, LookupError, TypeError, ValueError) as error:

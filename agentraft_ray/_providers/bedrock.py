@@ -22,7 +22,7 @@ from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._thread_pool import ThreadPool
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
-__all__ = ["open_client"]
+__all__ = ["BedrockClient", "open_client"]
 
 _REGION = "us-east-1"
 _THREAD_IDLE_S = 1.0  # short, so that a run leaves no thread behind
@@ -125,30 +125,28 @@ class BedrockClient:
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """One request. When it is cancelled, or takes longer than `timeout_s`, its thread still ends only with the call."""
+        """Send one Converse request. The rate limiter enforces `timeout_s`."""
+        response = await self.invoke("converse", _request(config, traits, system, user), "stopReason", config.endpoint)
+        return response if isinstance(response, VerifierFault) else read(_completion, response, config.endpoint)
+
+    async def invoke(self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str) -> dict[str, Any] | VerifierFault:
+        """Call a method of the boto3 client in a thread, which keeps running after a cancellation until the call returns.
+
+        A response without `required_key` counts as cut off.
+        """
         from botocore.exceptions import ClientError  # noqa: PLC0415
 
         try:
-            response = await self._threads.run(self._converse, _request(config, traits, system, user))
+            response: dict[str, Any] = await self._threads.run(lambda: getattr(self._sdk, operation)(**parameters))
         except ClientError as error:
             said, answered = error.response.get("Error", {}), error.response.get("ResponseMetadata", {})
-            return fault_of_status(
-                answered.get("HTTPStatusCode", 0),
-                said.get("Message", ""),
-                config.endpoint,
-                answered.get("HTTPHeaders", {}),
-                code=said.get("Code", ""),
-            )
+            status, headers = answered.get("HTTPStatusCode", 0), answered.get("HTTPHeaders", {})
+            return fault_of_status(status, said.get("Message", ""), endpoint, headers, code=said.get("Code", ""))
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
-            fault = fault_of_raise(error, config.endpoint)
+            fault = fault_of_raise(error, endpoint)
             kind = _KINDS.get(type(error).__name__)
-            return fault if kind is None else VerifierFault(kind, fault.message, config.endpoint)
-        if "stopReason" not in response:
-            return VerifierFault(FaultKind.CONNECTION, "the answer broke off", config.endpoint)
-        return read(_completion, response, config.endpoint)
-
-    def _converse(self, request: dict[str, Any]) -> Any:
-        return self._sdk.converse(**request)
+            return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
+        return response if required_key in response else VerifierFault(FaultKind.CONNECTION, "the answer broke off", endpoint)
 
     async def close(self) -> None:
         """See `ProviderClient`. Calls in flight end by themselves."""

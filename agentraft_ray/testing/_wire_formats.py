@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -51,6 +52,7 @@ class Reply:
     body: bytes | None = None
     delay_s: float = 0.0
     cut_after: int | None = None
+    scores: dict[str, float] = field(default_factory=lambda: {"GROUNDING": 0.9})  # of Bedrock's ApplyGuardrail; each threshold is 0.7
 
 
 class WireFormat(NamedTuple):
@@ -195,6 +197,30 @@ def _bedrock_success(reply: Reply, asked: Asked) -> dict[str, Any]:
     }
 
 
+def _guardrail_asked(found: re.Match[str], headers: dict[str, str], body: dict[str, Any]) -> Asked:
+    """The grounding source becomes `system`, and the content to guard becomes `user`."""
+    texts = {qualifier: block["text"]["text"] for block in body["content"] for qualifier in block["text"].get("qualifiers", ())}
+    guardrail = f"{unquote(found[1])}:{found[2]}"
+    return Asked("bedrock", guardrail, texts.get("grounding_source", ""), texts.get("guard_content", ""), "guardrail", body, headers)
+
+
+def _guardrail_success(reply: Reply, asked: Asked) -> dict[str, Any]:
+    filters = [
+        {"type": kind, "threshold": 0.7, "score": score, "action": "BLOCKED" if score < 0.7 else "NONE", "detected": score < 0.7}
+        for kind, score in reply.scores.items()
+    ]
+    is_blocked = any(one["detected"] for one in filters)
+    total = sum(len(block["text"]["text"]) for block in asked.body["content"])
+    unused = ("topicPolicy", "contentPolicy", "wordPolicy", "sensitiveInformationPolicy", "sensitiveInformationPolicyFree")
+    return {
+        "action": "GUARDRAIL_INTERVENED" if is_blocked else "NONE",
+        "outputs": [{"text": "Blocked."}] if is_blocked else [],
+        "assessments": [{"contextualGroundingPolicy": {"filters": filters}} if filters else {}],
+        "usage": {f"{name}Units": 0 for name in unused} | {"contextualGroundingPolicyUnits": math.ceil(total / 1000) if filters else 0},
+        "guardrailCoverage": {"textCharacters": {"guarded": len(asked.user), "total": total}},
+    }
+
+
 def _bedrock_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
     kinds = {400: "ValidationException", 403: "AccessDeniedException", 404: "ResourceNotFoundException", 408: "ModelTimeoutException"}
     kinds |= {424: "ModelErrorException", 429: "ThrottlingException", 500: "InternalServerException", 503: "ServiceUnavailableException"}
@@ -239,5 +265,6 @@ FORMATS = (
     WireFormat(r"/v1/chat/completions", _openai_asked, _openai_success, _openai_failure),
     WireFormat(r"/v1/messages", _anthropic_asked, _anthropic_success, _anthropic_failure),
     WireFormat(r"/model/([^/]+)/converse(?:-stream)?", _bedrock_asked, _bedrock_success, _bedrock_failure),
+    WireFormat(r"/guardrail/([^/]+)/version/([^/]+)/apply", _guardrail_asked, _guardrail_success, _bedrock_failure),
     WireFormat(r"/v1(?:beta)?/models/([^/:]+):generateContent", _gemini_asked, _gemini_success, _gemini_failure),
 )

@@ -8,6 +8,7 @@ from agentraft_ray._exports import exports
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
+    from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
     from agentraft_ray.verifier._prices import Price
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier._quoting import offending_values
@@ -31,6 +32,7 @@ else:
         __name__,
         {
             "base": "Spending Verifier VerifyInput",
+            "_bedrock_guardrails": "BedrockGuardrailsVerifier",
             "calibration": "CalibratedVerifier Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completeness": "CompletenessVerifier",
@@ -56,6 +58,7 @@ __all__ = [
     "NOT_COMPUTABLE",
     "PROMPT_VERSION",
     "AllOf",
+    "BedrockGuardrailsVerifier",
     "CachedVerifier",
     "CalibratedVerifier",
     "Calibration",

@@ -19,7 +19,7 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
-from agentraft_ray.verifier import CallableVerifier, LLMVerifier
+from agentraft_ray.verifier import BedrockGuardrailsVerifier, CallableVerifier, LLMVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LIMITS, QUICK, until
 
@@ -219,3 +219,16 @@ async def test_a_verifier_that_dies_with_the_probe_does_not_shut_the_limiter_for
     assert (await client.result(run)).success
     gate.set()
     assert cluster.tally.count("draft") == 1
+
+
+async def test_bedrock_guardrail_runs_on_a_cluster(start: Start, model: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIATEST")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    model.script = lambda asked: Reply(scores={"GROUNDING": 0.9 if len(model.asked) > 1 else 0.2})
+    cluster = await start(verifiers=1, limits=WAITS)
+    client = await cluster.client()
+    step = Step("draft", lambda ctx: f"Draft {ctx.attempt} about {ctx.task.goal}.", criticality=Criticality.HIGH)
+    compiled = client.host([step], BedrockGuardrailsVerifier("gr1", 1, base_url=model.base_url("bedrock")))
+    result = await client.run(compiled, "run0")
+    assert (result.status, result.steps[0].attempts) == ("succeeded", 2)
+    assert result.cost.usd == pytest.approx(0.0002)
