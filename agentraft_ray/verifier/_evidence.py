@@ -31,6 +31,7 @@ _STEM_CHARS = 5
 _COVERED_WEIGHT = 0.25  # of a word that an already selected line contains
 _MAX_CANDIDATES = 40
 _CACHED_INDEXES = 8
+_CACHED_TEXTS = 32
 _FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 
 # Python's \w excludes combining marks, which are the vowels of Indic scripts.
@@ -42,7 +43,7 @@ _SUFFIX = re.compile(r"(?<=...)(?:ing|ed|ies|es|en|[sey])$|(?<=..)[\u0901\u0902\
 _NUMBER_PADDING = re.compile(r"^0+(?=\d)|[.,]0{1,2}$|[.,](?=\d{3}(?!\d))")
 _LINE = re.compile(r"[^\n\r]+")
 _LIST_MARKER = re.compile(r"\s*(?:(?:[-*•>#]+|\d{1,2}[.)])\s+)*")
-_SENTENCE_END = re.compile(r"[.!?]+[\"”’')\]*]*\s+|[。！？।؟]\s*")
+_SENTENCE_END = re.compile(r"(?<![.!?])[.!?]++[\"”’')\]*]*+\s+|[。！？।؟]\s*")
 _ABBREVIATION = re.compile(r"(?<![\w'’])(?:[^\W\d]|[A-Z][a-z]|Mrs|Prof|Sen|Rep|Gov|Gen|Sgt|Sra|Mme|vs|ca|bzw|approx)\Z")
 _ORDINAL = re.compile(r"(?:\b(?:am|vom|zum|dem|den|der|bis|ab|im) |^)\d{1,2}\Z", re.IGNORECASE)
 
@@ -86,7 +87,7 @@ def stem(word: str) -> str:
     if word[0].isdecimal():
         return _NUMBER_PADDING.sub("", word).replace(",", ".")
     unaccented = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", word.casefold()))
-    return _SUFFIX.sub("", unaccented)[:_STEM_CHARS]
+    return _SUFFIX.sub("", unaccented)[:_STEM_CHARS] or word
 
 
 def terms(text: str) -> list[str]:
@@ -120,11 +121,12 @@ class Evidence:
             label, flag = _label(place), _FLAGS.get(value.lower(), value) if isinstance(value, str) else value
             if label and not isinstance(flag, str):
                 self.flags.append((place.rstrip(".").rpartition(".")[2].partition("[")[0], flag))
-            fields += bool(label) and len(_text(value)) <= _MAX_FIELD_CHARS
+            text = _text(value)
+            fields += bool(label) and len(text) <= _MAX_FIELD_CHARS
             compounds = [stem(first + second) for first, second in itertools.pairwise(words(label))]  # TakeOut is written "takeout"
-            for line in _lines(label, _text(value)):
-                self.terms.append(terms(line))
-                for term in {*self.terms[-1], *compounds}:
+            for line, stems in (_cached_lines if len(text) > _MAX_LINE_CHARS else _stemmed_lines)(label, text):
+                self.terms.append(stems)
+                for term in {*stems, *compounds}:
                     postings[term].append(len(self.lines))
                 self.lines.append(line)
                 compounds = []
@@ -177,6 +179,11 @@ class Evidence:
         return "\n".join(self.lines[at] for at in sorted(chosen))[:max_chars]
 
 
+def _stemmed_lines(label: str, text: str) -> list[tuple[str, list[str]]]:
+    return [(line, terms(line)) for line in _lines(label, text)]
+
+
+_cached_lines = functools.lru_cache(maxsize=_CACHED_TEXTS)(_stemmed_lines)  # a document recurs with other goals and tool results
 _cached_index = functools.lru_cache(maxsize=_CACHED_INDEXES)(Evidence)
 
 

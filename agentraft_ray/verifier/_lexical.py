@@ -17,13 +17,24 @@ from agentraft_ray.verifier._evidence import Evidence, content_terms, stem, word
 from agentraft_ray.verifier._function_words import FUNCTION_WORDS, LANGUAGE_MARKERS, NEGATIONS, REPORTING_WORDS
 from agentraft_ray.verifier._quoting import offending_values
 
-__all__ = ["BIAS", "WEIGHTS", "Features", "ScoredSentence", "is_translation", "output_score", "score_sentences", "sentence_risk"]
+__all__ = [
+    "BIAS",
+    "WEIGHTS",
+    "Features",
+    "ScoredSentence",
+    "edit_risk",
+    "is_translation",
+    "output_score",
+    "score_sentences",
+    "sentence_risk",
+]
 
 _COUNTED_SENTENCES = 5  # a sum over all sentences would reject every long output
 _RISK_AT_HALF = 1.2  # the total risk that gives a score of 0.5; about a tenth of right outputs exceed it
 _SMOOTHING = 2  # added to the denominator of a share, so that a very short sentence is not extreme
 _MIN_LANGUAGE_MARKERS = 3
 _MIN_LANGUAGE_SHARE = 0.1
+_LANGUAGE_SAMPLE_LINES = 60
 _FIRST_NON_LATIN = "\u0370"
 _MIN_HEAD_CHARS = 5  # a shorter last word of a key, as in "take out", does not identify the field
 _NEGATION_REACH = 5  # words after a key
@@ -40,7 +51,7 @@ class Features(NamedTuple):
         new_pairs: The share of adjacent words that are not adjacent in any source.
         unrelated_pairs: The share of adjacent, known content words that never occur in the same line.
         unknown_value: 1 if grounding rejects a value or quotation in the sentence.
-        unknown_name: 1 if grounding doubts a name in the sentence.
+        doubted_value: 1 if grounding only doubts a name or value in the sentence.
         field_conflict: 1 if the sentence contradicts a true or false field, or makes a statement about a null field.
         field_in_text: 1 if other lines also mention that field, and may support the sentence.
         from_record: 1 if the sources are largely records. A faithful sentence about a record has more new words.
@@ -50,7 +61,7 @@ class Features(NamedTuple):
     new_pairs: float = 0.0
     unrelated_pairs: float = 0.0
     unknown_value: float = 0.0
-    unknown_name: float = 0.0
+    doubted_value: float = 0.0
     field_conflict: float = 0.0
     field_in_text: float = 0.0
     from_record: float = 0.0
@@ -62,7 +73,7 @@ WEIGHTS = Features(
     new_pairs=2.20,
     unrelated_pairs=0.93,
     unknown_value=1.91,
-    unknown_name=0.26,
+    doubted_value=0.26,
     field_conflict=3.92,
     field_in_text=-1.15,
     from_record=-1.51,
@@ -71,17 +82,10 @@ BIAS = -4.34
 
 
 class ScoredSentence(NamedTuple):
-    """The result of the first stage for one sentence.
-
-    Attributes:
-        text: The sentence.
-        features: Its features.
-        edit_risk: How much the sentence looks like a line of the sources with a small, meaningful change. The regression misses those.
-    """
+    """A sentence with its features."""
 
     text: str
     features: Features
-    edit_risk: float
 
     @property
     def log_odds(self) -> float:
@@ -103,14 +107,14 @@ def output_score(risks: Iterable[float]) -> float:
 def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult) -> list[ScoredSentence]:
     """Score the sentences of an output, given the verdict of `GroundingVerifier` on it. The words of a translation are ignored."""
     index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
-    scored = [ScoredSentence(text, Features(), 0.0) if is_translated else index.compare(text) for text in sentences]
-    names = [line for line in grounding.evidence if line.startswith("name")]
-    with_name = _containing(sentences, names)
-    with_value = _containing(sentences, [line for line in grounding.evidence if line not in names])
+    scored = [ScoredSentence(text, Features() if is_translated else index.features(text)) for text in sentences]
+    doubts = [line for line in grounding.evidence if grounding.kind is not VerdictKind.REJECT or line.startswith("name")]
+    with_doubt = _containing(sentences, doubts)
+    with_value = _containing(sentences, [line for line in grounding.evidence if line not in doubts])
     if grounding.kind is VerdictKind.REJECT and not with_value:  # the value is masked as a credential
         with_value = {max(range(len(scored)), key=lambda at: scored[at].log_odds)}
     return [
-        one._replace(features=one.features._replace(unknown_value=at in with_value, unknown_name=at in with_name))
+        one._replace(features=one.features._replace(unknown_value=at in with_value, doubted_value=at in with_doubt))
         for at, one in enumerate(scored)
     ]
 
@@ -185,16 +189,14 @@ class _Index:
         self._evidence = evidence
         self._pairs = {pair for line in evidence.terms for pair in itertools.pairwise(line)}
         self._fields = _fields(evidence.flags)
-        self.languages = _languages(evidence.lines)
+        self.languages = _languages(evidence.lines[:: 1 + len(evidence.lines) // _LANGUAGE_SAMPLE_LINES])
 
-    def compare(self, text: str) -> ScoredSentence:
+    def features(self, text: str) -> Features:
         postings, content = self._evidence.postings, content_terms(text)
         new = {term for term in content if term not in postings and term not in _REPORTING and not term[0].isdecimal()}
-        known = [term for term in content if term in postings]
-        closest = next(self._evidence.ranked(known), None)
         known_pairs = [pair for pair in itertools.pairwise(content) if pair[0] in postings and pair[1] in postings]
         conflicts = list(self._conflicts(text))
-        features = Features(
+        return Features(
             new_words=math.log1p(len(new)),
             new_pairs=_share([pair not in self._pairs for pair in itertools.pairwise(map(stem, words(text)))]),
             unrelated_pairs=_share([set(postings[first]).isdisjoint(postings[second]) for first, second in known_pairs]),
@@ -202,7 +204,6 @@ class _Index:
             field_in_text=bool(conflicts) and all(len(postings.get(stem(field.key[-1]), ())) > 1 for field in conflicts),
             from_record=self._evidence.is_record,
         )
-        return ScoredSentence(text, features, 0.0 if closest is None else _edit_risk(text, self._evidence.lines[closest], known))
 
     def _conflicts(self, text: str) -> Iterator[_Field]:
         for part in _CLAUSE_END.split(text) if self._fields else ():
@@ -218,15 +219,16 @@ def _share(flags: Sequence[bool]) -> float:
     return sum(flags) / (len(flags) + _SMOOTHING)
 
 
-def _edit_risk(text: str, line: str, known: Iterable[str]) -> float:
-    """Return the overlap of a sentence with its closest line, multiplied by the signs that the meaning has changed."""
-    own, other = words(text), words(line)
-    content, shared = content_terms(text), content_terms(line)
+def edit_risk(text: str, evidence: Evidence) -> float:
+    """Return how much a sentence looks like a line of the sources with a small change of meaning, which the regression misses."""
+    content = content_terms(text)
+    line = next((evidence.lines[at] for at in evidence.ranked(content)), "")
+    own, other, shared = words(text), words(line), content_terms(line)
     common = [term for term in dict.fromkeys(content) if term in shared]
     values = {stem(word) for at, word in enumerate(own) if word[0].isdecimal() or (at and word[0].isupper())}
     signs = (
         2 * (_is_negated(own) != _is_negated(other)),
-        2 * bool(values.intersection(known).difference(map(stem, other))),  # a number or name from another line
+        2 * any(term in evidence.postings for term in values.difference(map(stem, other))),  # a number or name from another line
         common != sorted(common, key=shared.index),
         len(common) < len(set(content)),
     )

@@ -16,7 +16,16 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._evidence import Evidence, sentences
-from agentraft_ray.verifier._lexical import BIAS, WEIGHTS, ScoredSentence, is_translation, output_score, score_sentences, sentence_risk
+from agentraft_ray.verifier._lexical import (
+    BIAS,
+    WEIGHTS,
+    ScoredSentence,
+    edit_risk,
+    is_translation,
+    output_score,
+    score_sentences,
+    sentence_risk,
+)
 from agentraft_ray.verifier._pair_classifier import LocalPairClassifier, PairClassifier
 from agentraft_ray.verifier._quoting import evidence_line, quoted
 from agentraft_ray.verifier._threshold import ThresholdVerifier
@@ -74,13 +83,18 @@ class FaithfulnessVerifier(ThresholdVerifier):
     """
 
     def __init__(
-        self, model: str | os.PathLike[str] | PairClassifier | None = None, *, max_sentences: int = 3, pass_threshold: float | None = None
+        self, model: str | os.PathLike[str] | PairClassifier | None = None, *, max_sentences: int = 4, pass_threshold: float | None = None
     ) -> None:
         require_extra("FaithfulnessVerifier", "grounding")
         if max_sentences < 1:
             raise InvalidConfig(f"max_sentences must be at least 1, got {max_sentences}. Omit model to use the first stage alone.")
         self._grounding = GroundingVerifier()
-        self._model = LocalPairClassifier(model) if isinstance(model, (str, os.PathLike)) else model
+        self._model: PairClassifier | None = None
+        if isinstance(model, (str, os.PathLike)):
+            self._model = LocalPairClassifier(model)
+        elif model is not None:
+            _meanings(model.labels)
+            self._model = model
         self._max_sentences = max_sentences
         self._set_threshold(pass_threshold)
 
@@ -124,7 +138,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
         texts, evidence = list(dict.fromkeys(sentence.text for sentence in sentences(request.output))), Evidence.of(request)
         scored = score_sentences(texts, evidence, grounding)
-        chosen = _suspects(scored, self._max_sentences) if self._model else []
+        chosen = _suspects(scored, evidence, self._max_sentences) if self._model else []
         return _Reading(scored, {at: (evidence.select(texts[at]), texts[at]) for at in chosen}, is_translation(texts, evidence))
 
     async def _ask_model(
@@ -158,11 +172,11 @@ class FaithfulnessVerifier(ThresholdVerifier):
         return VerificationResult.fail(ErrorType.CONTRADICTION if is_contradicted else ErrorType.HALLUCINATION, confidence=score, **details)
 
 
-def _suspects(scored: Sequence[ScoredSentence], count: int) -> list[int]:
+def _suspects(scored: Sequence[ScoredSentence], evidence: Evidence, count: int) -> list[int]:
     """Return the sentences for the model: alternately the one with most added content and the one most like an edited source line."""
     statements = [at for at, one in enumerate(scored) if not one.text.endswith((",", ":"))]  # without greetings and headings
     added = sorted(statements, key=lambda at: -scored[at].log_odds)
-    edited = sorted(statements, key=lambda at: -scored[at].edit_risk)
+    edited = sorted(statements, key=lambda at: -edit_risk(scored[at].text, evidence))
     return list(dict.fromkeys(itertools.chain(*zip(added, edited, strict=True))))[:count]
 
 

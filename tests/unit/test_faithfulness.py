@@ -134,6 +134,10 @@ def test_translation_is_checked_for_values_only() -> None:
     assert not verify(output.replace("40", "45")).passed
 
 
+def test_stray_combining_mark() -> None:
+    assert verify(FAITHFUL + " \N{COMBINING ACUTE ACCENT}").passed
+
+
 def test_output_without_words() -> None:
     assert verify(" ").error_type is ErrorType.INCOMPLETE
     assert verify("---").kind is VerdictKind.ABSTAIN
@@ -164,7 +168,7 @@ def test_labels_are_read_by_name(labels: tuple[str, ...], row: list[float], erro
 
 def test_unknown_labels_are_an_error() -> None:
     with pytest.raises(InvalidConfig, match="got LABEL_0, LABEL_1"):
-        verify(FAITHFUL, verifier=FaithfulnessVerifier(FixedClassifier(("LABEL_0", "LABEL_1"))))
+        FaithfulnessVerifier(FixedClassifier(("LABEL_0", "LABEL_1")))
 
 
 def test_model_failure_never_passes() -> None:
