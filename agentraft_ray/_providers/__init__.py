@@ -125,7 +125,8 @@ async def _send(
     if filled_context(config, answer, config.output_token_limit(traits)):
         detail = f"the server's context was full after {answer.tokens_in + answer.tokens_out} tokens. Increase its context size."
         return replace(answer, stop=StopReason.TOO_LONG, detail=detail)
-    if answer.has_thinking or answer.tokens_reasoning or _THINKING_TAG.match(answer.text):
+    is_hidden = config.is_third_party and not answer.text and answer.verdict is None  # some gateways remove the thinking
+    if answer.has_thinking or answer.tokens_reasoning or is_hidden or _THINKING_TAG.match(answer.text):
         connections.traits[config.endpoint] = _traits(connections, config)._replace(ran_out_thinking=True)
     return answer
 

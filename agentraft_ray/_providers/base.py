@@ -198,6 +198,7 @@ _CODES = {
     "API_KEY_INVALID": FaultKind.AUTH,
     "overloaded_error": FaultKind.OVERLOADED,
     "context_length_exceeded": FaultKind.TOO_LONG,
+    "exceed_context_size_error": FaultKind.TOO_LONG,
     "request_too_large": FaultKind.TOO_LONG,
     "content_filter": FaultKind.FILTERED,
     "content_policy_violation": FaultKind.FILTERED,
@@ -207,7 +208,7 @@ _TOO_LONG = re.compile(
     r"|exceeds? the maximum number of tokens",
     re.IGNORECASE,
 )
-_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceed_context_size_error|exceeds the available context size")  # llama.cpp, with any status
+_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceeds the available context size")  # llama.cpp, with any status
 _SHARED_CONTEXT_FULL = re.compile(r"context size has been exceeded", re.IGNORECASE)
 _SHARED_CONTEXT_PAUSE_S = 1.0
 _TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "ssl", "urllib3")

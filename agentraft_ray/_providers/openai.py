@@ -66,8 +66,8 @@ class OpenAIClient(SdkClient):
                 model=config.model, messages=messages, timeout=self._timeout(timeout_s, config.limits), **options
             )
         except openai.APIStatusError as error:
-            code = str(error.code or error.type or "")  # servers of one's own send numbers
-            return fault_of_status(error.status_code, error.message, config.endpoint, error.response.headers, code=code)
+            code = next((one for one in (error.code, error.type) if one and not str(one).isdigit()), "")  # some servers repeat the status
+            return fault_of_status(error.status_code, error.message, config.endpoint, error.response.headers, code=str(code))
         except Exception as error:  # noqa: BLE001 - the boundary to the SDK
             return fault_of_raise(error, config.endpoint)
         return read(_completion, response, config.endpoint)

@@ -142,7 +142,7 @@ def llama_error(status: int, kind: str, message: str) -> Reply:
     "reply",
     [
         llama_error(400, "exceed_context_size_error", "request (5000 tokens) exceeds the available context size (2048 tokens)"),
-        llama_error(400, "exceed_context_size_error", "input (5000 tokens) is larger than the max context size (2048 tokens). skipping"),
+        llama_error(400, "exceed_context_size_error", "5000 tokens do not fit"),
         llama_error(500, "server_error", "the request exceeds the available context size, try increasing it"),
         Reply(text='{"verdict": "PA', stop="length", tokens=(2040, 8)),
     ],
@@ -195,7 +195,7 @@ async def test_thinking_is_turned_off(server: ModelServer) -> None:
 
 
 @pytest.mark.parametrize("rejected", [(), ("reasoning_effort",), ("chat_template_kwargs",)], ids=str)
-@pytest.mark.parametrize("thinking", [{"reasoning": "Hm"}, {"reasoning_content": "Hm"}, {"content": "<think>Hm"}], ids=str)
+@pytest.mark.parametrize("thinking", [{"reasoning": "Hm"}, {"reasoning_content": "Hm"}, {"content": "<think>Hm"}, {}], ids=str)
 async def test_model_that_keeps_thinking_gets_more_tokens(server: ModelServer, thinking: dict[str, str], rejected: tuple[str]) -> None:
     def script(asked: Asked) -> Reply:
         if unknown := asked.body.keys() & rejected:
