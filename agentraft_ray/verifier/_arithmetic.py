@@ -1,102 +1,369 @@
-"""Checks whether a number that is in no source was computed from numbers that are.
+"""Checks the numbers that an output computes from grounded numbers.
 
-With enough operands, some calculation gives any number. A calculation therefore counts only if it is specific: the same kind of
-calculation must fail to explain almost all of the neighbouring values.
+A calculation that is written out is evaluated. For any other number, the calculation has to be guessed, and with enough operands some
+calculation gives any number. A guess therefore counts only if it is specific: the same kind of calculation must fail to explain almost all
+of the neighbouring values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+import re
+from collections.abc import Callable, Iterator, Sequence, Set
+from dataclasses import dataclass
 from decimal import ROUND_HALF_UP, Decimal
-from itertools import accumulate, combinations, permutations
+from itertools import accumulate, combinations, groupby, permutations, product
 from typing import NamedTuple
 
+from agentraft_ray.verifier._expressions import Calculation, Node, Operation, calculations, evaluate, operands_of, parts_of
 from agentraft_ray.verifier._mentions import ANY_UNIT, Mention
-from agentraft_ray.verifier._sources import Sources
-from agentraft_ray.verifier._vocabulary import CURRENCIES
+from agentraft_ray.verifier._sources import Sources, last_digit, rounded_from
+from agentraft_ray.verifier._support import Support, is_decrease
+from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conversions
 
-__all__ = ["Amount", "amounts_of", "computed"]
+__all__ = ["Arithmetic", "Claim"]
 
-_PERCENT = "concentr-percent"
-_MAX_CLAIMS = 32
-_MAX_SHOWN = 40  # operands from the output, the nearest ones
+_MAX_CLAIMS = 32  # for which a calculation is guessed
+_MAX_CALCULATIONS = 200
+_SHOWN = (3, 8, 40)  # the nearest operands of the output; a guess with fewer is more specific
 _MAX_GIVEN = 2_000  # operands from the sources
 _MAX_TERMS = 12  # of which any three may be added
 _MAX_COUNT = 366
 _MIN_ROUNDED_STEPS = 10  # too many results round to a number with a single digit, so that must be exact
 _NEIGHBOURS = 20  # on each side
 _MAX_SHOWN_COINCIDENCE, _MAX_GIVEN_COINCIDENCE = 0.25, 0.1  # the share of the neighbours that may be explained too
+_QUOTIENT_ERROR = Decimal("0.0001")  # models divide correctly to about four digits
+_ONE = Decimal(1)
+_SHARES = frozenset((PERCENT, POINTS))
+_RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
+_FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, "365.25")))  # which need no source
+_OPERATOR_BEFORE = re.compile(r"(?:[*\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE)
+_OPERATOR_AFTER = re.compile(r" ?(?:[*\u00d7/÷·](?!\*)|x )")
+_CHOICES: list[Callable[[frozenset[Decimal]], Decimal]] = [
+    max,
+    lambda values: max(values, key=lambda value: (abs(value), -value)),
+    lambda values: min(values, key=lambda value: (abs(value), -value)),
+    lambda values: min(values, key=lambda value: (abs(value), value)),
+]
+_AVERAGE = re.compile(r"average|\bavg|\bmean\b|durchschnitt|moyen|promedio|media", re.IGNORECASE)
 
 
-class Amount(NamedTuple):
-    """A number of an output: its absolute value, its units, the value of its last written digit, and its position among the numbers."""
+@dataclass(eq=False)
+class Claim:
+    """A value of an output.
+
+    Attributes:
+        is_label: The number labels a part of the output, and is not an operand.
+        is_miscalculated: The output gives it as the result of a calculation that has another result.
+        unrounded: The value of which the written number is a rounded form, if it was computed.
+    """
+
+    mention: Mention
+    support: Support
+    is_label: bool = False
+    is_miscalculated: bool = False
+    unrounded: Decimal | None = None
+
+
+class _Amount(NamedTuple):
+    """One reading of a claim: its absolute value, its units, and the value of its last written digit."""
 
     value: Decimal
     units: frozenset[str]
     step: Decimal
     position: int
+    is_rough: bool
 
 
-def amounts_of(claim: Mention, position: int) -> Iterator[Amount]:
-    """Yield each reading of a value as a quantity. Dates, times and codes have none."""
-    if not (claim.days or claim.code):
-        for written in claim.written:
-            if written.is_finite() and written:
-                step = Decimal(1).scaleb(min(0, int(written.as_tuple().exponent)))
-                yield Amount(abs(written) * claim.size, claim.units - ANY_UNIT, step * claim.size, position)
+class Arithmetic:
+    """Updates the support of an output's claims with what follows from its grounded claims.
+
+    Args:
+        scales: The scales that the output or its sources declare for numbers without a size word.
+    """
+
+    def __init__(self, claims: Sequence[Claim], sources: Sources, scales: Set[Decimal]) -> None:
+        self._claims = claims
+        self._positions = {claim: position for position, claim in enumerate(claims)}
+        self._sources = sources
+        self._scales = {*scales, *(claim.mention.size for claim in claims if claim.support and claim.mention.size > 1)}
+        self._derived: list[tuple[Decimal, frozenset[str]]] = []
+        self._guesses = 0
+
+    def check_written(self, text: str, claims: Sequence[Claim]) -> None:
+        """Evaluate the calculations that one text of the output writes out. `claims` are the values of that text."""
+        at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
+        for claim in claims:
+            if claim.support is not Support.FULL and _is_constant(claim.mention, text):
+                claim.support, claim.is_label = Support.FULL, True
+        if len(at) > 1:
+            for calculation in calculations(text, (claim.mention for claim in at.values()))[:_MAX_CALCULATIONS]:
+                self._check(calculation, at)
+
+    def check_others(self) -> None:
+        """Support the claims that repeat a computed value, or for which a specific calculation can be guessed."""
+        pending = [claim for claim in self._claims if claim.support is not Support.FULL and not claim.is_miscalculated]
+        while pending:
+            left = [claim for claim in pending if not self._explain(claim)]
+            pending = left if len(left) < len(pending) else []
+
+    def _check(self, calculation: Calculation, at: dict[int, Claim]) -> None:
+        expression = calculation.expression
+        numbers = operands_of(expression)
+        for start, parts in groupby(numbers, lambda number: number.start):  # "365/12" is one claim and two operands
+            at[start].support = min(self._operand_support(number, at[start], expression) for number in parts)
+        is_grounded = all(at[number.start].support for number in numbers)
+        units = frozenset[str]().union(*(result.units - ANY_UNIT for result in calculation.results))
+        for result in calculation.results:
+            claim = at[result.start]
+            support, unrounded = self._result_support(expression, result, at)
+            if support and is_grounded and _has_unit_of(result, expression):
+                claim.support, claim.unrounded = max(claim.support, support), unrounded
+                self._derive(claim)
+            elif not support and calculation.is_certain:
+                claim.support, claim.is_miscalculated = Support.NONE, True
+        if is_grounded:
+            for part, reading in product(_steps(expression), _readings(expression, at)):
+                self._derived.append((abs(evaluate(part, reading)), units if part is expression else frozenset()))
+
+    def _operand_support(self, number: Mention, claim: Claim, expression: Operation) -> Support:
+        """Return the support for an operand, which may drop the sign or the size word that it has elsewhere."""
+        if claim.is_miscalculated:
+            return claim.support
+        if claim.support is Support.FULL:
+            self._repeats(claim)  # records the value before rounding
+            return claim.support
+        written = {abs(value) for value in number.written}
+        earlier = (other for other in self._claims[: self._positions[claim]] if other.support)
+        is_shown = number.size == 1 and any(written & set(map(abs, other.mention.written)) for other in earlier)
+        if is_shown or _is_structural(number, expression) or self._sources.has_unsized(number):
+            return Support.FULL
+        if self._explain(claim) if number is claim.mention else self._repeats(Claim(number, Support.NONE)):
+            return Support.FULL
+        return max(claim.support, self._sources.support(number._replace(written=frozenset((*written, *(-value for value in written))))))
+
+    def _result_support(self, expression: Operation, result: Mention, at: dict[int, Claim]) -> tuple[Support, Decimal | None]:
+        """Return how well the expression gives the result, and the result before rounding."""
+        best: tuple[Support, Decimal | None] = (Support.NONE, None)
+        is_exact = all(part.operator in "+-*" for part in parts_of(expression) if isinstance(part, Operation))
+        for (value, support), written in product(self._values_as(result, expression, at), result.written):
+            if _rounds_to(abs(value), abs(written), result, is_exact=is_exact):
+                has_sign = (value < 0) == (written < 0) or (value < 0 and is_decrease(result))
+                best = max(best, (support if has_sign else Support.DOUBTFUL, abs(value)), key=lambda pair: pair[0])
+        return best
+
+    def _values_as(self, result: Mention, expression: Operation, at: dict[int, Claim]) -> Iterator[tuple[Decimal, Support]]:
+        """Yield the values that the digits of the result may have, given its unit and size word."""
+        numbers = operands_of(expression)
+        sizes = {number.size for number in numbers} - {_ONE}
+        units = {unit for number in numbers for unit in number.units - ANY_UNIT}
+        factors = {_ONE, *(factor for unit in units for other, factor in conversions(unit) if other in result.units)}
+        is_quotient = any(isinstance(part, Operation) and part.operator in "/^" for part in parts_of(expression))
+        if result.units & _SHARES or (is_quotient and not result.units - ANY_UNIT and result.size == 1):
+            factors.add(Decimal(100))
+        is_rescaled = any(number.written & _RESCALING for number in numbers)
+        for reading, factor in product(_readings(expression, at), factors):
+            value = evaluate(expression, reading) * factor
+            if reading.has_sizes:
+                yield value / result.size, Support.FULL
+            elif is_rescaled or (len(sizes) == 1 and result.size in (1, *sizes)):
+                yield value, Support.FULL
+            if not sizes and result.size > 1:
+                yield from ((value * scale / result.size, Support.FULL) for scale in self._scales)
+                yield value, Support.DOUBTFUL
+            elif len(sizes) > 1 and result.size == 1 and reading.has_sizes:
+                yield from ((value / scale, Support.FULL) for scale in sizes)
+
+    def _derive(self, claim: Claim) -> None:
+        number = claim.mention
+        for value in (*map(abs, number.written), *filter(None, [claim.unrounded])):
+            self._derived.append((value * number.size, number.units - ANY_UNIT))
+            self._derived += [(value, frozenset())] * (number.size > 1)
+
+    def _repeats(self, claim: Claim) -> bool:
+        """Return whether a claim is a computed value, perhaps rounded or in another scale, and record that value."""
+        number = claim.mention
+        own = number.units - ANY_UNIT
+        factors = [1 / number.size, *(scale / number.size for scale in self._scales if number.size > 1)]
+        factors += [Decimal(100)] if own & _SHARES else []
+        for (value, units), factor, written in product(self._derived, factors, map(abs, number.written)):
+            may_round = written >= _MIN_ROUNDED_STEPS * last_digit(written) or number.is_rough or written < 1
+            is_same = value * factor == written or (may_round and _rounds_to(value * factor, written, number, is_exact=True))
+            if is_same and (not units or not own or units & own or (units & _SHARES and own & _SHARES)):
+                claim.unrounded = claim.unrounded or value * factor
+                return True
+        return False
+
+    def _explain(self, claim: Claim) -> bool:
+        if claim.support is not Support.FULL and claim.mention.written and not claim.mention.is_year:
+            if self._repeats(claim):
+                claim.support = Support.FULL
+            elif self._guess(claim):
+                claim.support = Support.FULL
+                self._derive(claim)
+        return claim.support is Support.FULL
+
+    def _guess(self, claim: Claim) -> bool:
+        self._guesses += 1
+        if self._guesses > 2 * _MAX_CLAIMS or claim.support is Support.DOUBTFUL or (claim.mention.code and not claim.mention.units):
+            return False
+        known = [other for other in self._claims if other.support and not other.is_label and not other.mention.is_year]
+        sizes = {one.mention.size for one in (claim, *known) if one.mention.units.isdisjoint(_SHARES)}
+        is_average = _AVERAGE.search(claim.mention.before + claim.mention.after) is not None
+        for has_sizes in (True, False) if len(sizes) == 2 and 1 in sizes and max(sizes) in self._sources.scales else (True,):
+            shown = [amount for other in known for amount in self._amounts(other, has_sizes=has_sizes)]
+            if any(_is_computed(one, shown, self._sources, is_average=is_average) for one in self._amounts(claim, has_sizes=has_sizes)):
+                return True
+        return False
+
+    def _amounts(self, claim: Claim, *, has_sizes: bool) -> Iterator[_Amount]:
+        number = claim.mention
+        size = number.size if has_sizes else _ONE
+        for written in {abs(value) for value in number.written if value.is_finite() and value and not number.text.count("/")}:
+            yield _Amount(written * size, number.units - ANY_UNIT, last_digit(written) * size, self._positions[claim], number.is_rough)
 
 
-def computed(unsupported: Sequence[Amount], supported: Iterable[Amount], sources: Sources) -> set[int]:
-    """Return the positions of the `unsupported` amounts that follow from `supported` ones, from the sources, or from each other."""
-    known, found = list(supported), set[int]()
-    pending = list(unsupported) if len(unsupported) <= _MAX_CLAIMS else []
-    while pending:
-        before = len(found)
-        for claim in pending:
-            if claim.position not in found and _is_computed(claim, known, sources):
-                found.add(claim.position)
-                known.append(claim)
-        pending = [claim for claim in pending if claim.position not in found] if len(found) > before else []
-    return found
+class _Reading(NamedTuple):
+    """One way to read the numbers of an expression.
+
+    Attributes:
+        has_sizes: Size words count. Writers often drop them in the middle of a calculation.
+        is_fraction: 5% is 0.05, not 5.
+        choose: Selects among the readings of an ambiguous number, such as (1,577).
+        unrounded: The exact values of rounded intermediate results, by their position in the text.
+    """
+
+    has_sizes: bool
+    is_fraction: bool
+    choose: Callable[[frozenset[Decimal]], Decimal]
+    unrounded: dict[int, Decimal]
+
+    def __call__(self, number: Mention) -> Decimal:
+        value = self.choose(number.written)
+        value = self.unrounded.get(number.start, value).copy_sign(value)
+        return value * (number.size if self.has_sizes else 1) / (100 if self.is_fraction and PERCENT in number.units else 1)
 
 
-def _is_computed(claim: Amount, known: list[Amount], sources: Sources) -> bool:
-    shown = sorted(sorted(known, key=lambda one: abs(one.position - claim.position))[:_MAX_SHOWN], key=lambda one: one.position)
-    results = set(_results(claim, shown))
-    if claim.value >= _MIN_ROUNDED_STEPS * claim.step:
-        results = {(value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in results}
-    if _is_specific(claim.value, claim.step, results.__contains__, _MAX_SHOWN_COINCIDENCE):
+def _readings(expression: Operation, at: dict[int, Claim]) -> list[_Reading]:
+    numbers = operands_of(expression)
+    unrounded = {number.start: value for number in numbers if (value := at[number.start].unrounded) and "/" not in number.text}
+    sizes = [True, False][: 1 + any(number.size > 1 for number in numbers)]
+    fractions = [True, False][: 1 + any(PERCENT in number.units for number in numbers)]
+    choices = _CHOICES[: None if any(len(number.written) > 1 for number in numbers) else 1]
+    return [_Reading(*options) for options in product(sizes, fractions, choices, [{}, unrounded][: 1 + bool(unrounded)])]
+
+
+def _steps(expression: Operation) -> Iterator[Node]:
+    """Yield the subexpressions whose values a later line may show, including the ``b / c`` of ``a * b / c``."""
+    for part in parts_of(expression):
+        if isinstance(part, Operation):
+            yield part
+            if isinstance(part.left, Operation) and part.left.operator + part.operator in ("*/", "**", "++", "+-"):
+                yield Operation(part.operator, part.left.right, part.right)
+
+
+def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: bool) -> bool:
+    """Return whether `value` may be written as `written`. A quotient may also be truncated, or wrong after its fourth digit."""
+    step = last_digit(written)
+    low, high = rounded_from(number, written)
+    if low <= value <= high or abs(value - written) <= step / 2:
         return True
-    is_quantity = _PERCENT not in claim.units and (claim.units or claim.step < 1)  # a bare integer may be an id or a year
+    return not is_exact and (0 < value - written < step <= written / 10 or abs(value - written) <= value * _QUOTIENT_ERROR)
+
+
+def _is_constant(number: Mention, text: str) -> bool:
+    """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage or the 2 of an average."""
+    if number.size > 1 or not number.units.isdisjoint(CURRENCIES):
+        return False
+    if number.written & _FACTORS:
+        is_days = 365 in number.written and "=" in text
+        return bool(is_days or _OPERATOR_BEFORE.search(number.before) or _OPERATOR_AFTER.match(number.after))
+    is_divisor = re.search(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z", number.before) is not None
+    return is_divisor and number.text in ("2", "3", "4", "5") and _AVERAGE.search(text) is not None
+
+
+def _is_structural(number: Mention, expression: Operation) -> bool:
+    """Return whether a number follows from the form of its expression: the count of an average, or a small exponent."""
+    if "/" in number.text and number.written & _FACTORS:
+        return True
+    for part in parts_of(expression):
+        if isinstance(part, Operation) and part.left is not None and number in operands_of(part.right):
+            if part.operator == "^" and max(number.written) <= _MAX_TERMS:
+                return True
+            if part.operator == "/" and part.right == number and len(operands_of(part.left)) in number.written:
+                return True
+    return False
+
+
+def _has_unit_of(result: Mention, expression: Operation) -> bool:
+    """Return whether the result is not in another currency than all operands, or in another unit than all terms of a sum."""
+    own = result.units - ANY_UNIT
+    units = {unit for number in operands_of(expression) for unit in number.units - ANY_UNIT}
+    is_sum = all(part.operator in "+-" for part in parts_of(expression) if isinstance(part, Operation))
+    return not (is_sum and own and units) or bool(own & {*units, POINTS, *(other for unit in units for other, _ in conversions(unit))})
+
+
+def _is_computed(claim: _Amount, known: list[_Amount], sources: Sources, *, is_average: bool) -> bool:
+    nearest = sorted(known, key=lambda one: abs(one.position - claim.position))
+    for count in _SHOWN if claim.value >= 100 * claim.step or claim.step < 1 else _SHOWN[-1:]:  # a small integer is easily explained
+        shown = sorted(nearest[:count], key=lambda one: one.position)
+        if _is_among(claim, _results(claim, shown, is_average=is_average), _MAX_SHOWN_COINCIDENCE):
+            return True
+        if count >= len(nearest):
+            break
+    if _is_among(claim, _changes(claim, nearest[: _SHOWN[0]], sources), _MAX_GIVEN_COINCIDENCE):
+        return True
+    is_quantity = claim.units.isdisjoint(_SHARES) and (claim.units or claim.step < 1)  # a bare integer may be an id or a year
     if not is_quantity or len(given := sources.quantities(claim.units)) > _MAX_GIVEN:
         return False
-    last_digit = Decimal(1).scaleb(int(claim.value.normalize().as_tuple().exponent))  # round operands give round results by chance
-    totals = sources.totals
+    step = _ONE.scaleb(int(claim.value.normalize().as_tuple().exponent))  # round operands give round results by chance
+    alike = {one.value for one in shown if _is_alike(one.units, claim.units)}
     explanations: list[Callable[[Decimal], bool]] = [
-        totals.__contains__,
-        lambda value: _is_pair(value, {one.value for one in shown if _is_alike(one.units, claim.units)}, given),
+        lambda value: any(value in index.totals for index in sources.indexes),
+        lambda value: _is_pair(value, alike, given),
         lambda value: _is_pair(value, given, given),
     ]
-    return any(_is_specific(claim.value, last_digit, explains, _MAX_GIVEN_COINCIDENCE) for explains in explanations)
+    return any(_is_specific(claim.value, step, explains, _MAX_GIVEN_COINCIDENCE) for explains in explanations)
 
 
-def _results(claim: Amount, shown: list[Amount]) -> Iterator[Decimal]:
+def _is_among(claim: _Amount, results: Iterator[Decimal], max_coincidence: float) -> bool:
+    if claim.value >= _MIN_ROUNDED_STEPS * claim.step or (claim.is_rough and claim.units & _SHARES):
+        results = ((value / claim.step).to_integral_value(ROUND_HALF_UP) * claim.step for value in results)
+    return _is_specific(claim.value, claim.step, set(results).__contains__, max_coincidence)
+
+
+def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator[Decimal]:
+    """Yield the changes between a shown amount and the numbers next to it in a source, such as last year's in a table."""
+    for one, index in product(shown, sources.indexes):
+        for scale in (_ONE, *index.scales):
+            for other in index.neighbours.get(one.value / scale, ()):
+                change = abs(one.value - other * scale)
+                if PERCENT in claim.units:
+                    yield from (100 * change / one.value, 100 * change / (other * scale))
+                elif claim.units & one.units:
+                    yield change
+
+
+def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
     """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output shows."""
-    terms = [one.value for one in shown if one.units & claim.units]
+    terms = [one.value for one in shown if one.units & claim.units or (POINTS in claim.units and PERCENT in one.units)]
+    if "concentr-basis-point" in claim.units:
+        terms += [100 * one.value for one in shown if PERCENT in one.units]
     if not terms and (not claim.units or not claim.units.isdisjoint(CURRENCIES)):  # "600 + 450 = $1,050"
         terms = [one.value for one in shown if _is_alike(one.units, claim.units)]
     yield from _sums(terms)
-    if _PERCENT in claim.units or not claim.units:
+    if is_average:
+        yield from (total / count for start in range(len(terms)) for count, total in enumerate(accumulate(terms[start:]), 1) if count > 1)
+    if PERCENT in claim.units or not claim.units:
         scale = 100 if claim.units else 1
         for one, other in permutations(shown, 2):
             if one.units == other.units or one.units & other.units:
                 yield scale * one.value / other.value
-                yield scale * abs(one.value - other.value) / other.value
-    if _PERCENT in claim.units:
+                yield from [scale * abs(one.value - other.value) / other.value] * bool(claim.units)
+    if claim.units & _SHARES:
         return
     for factor in shown:
         for term in set(terms):
-            if _PERCENT in factor.units:
+            if PERCENT in factor.units:
                 yield from (term * share / 100 for share in (factor.value, 100 + factor.value, 100 - factor.value))
             elif _is_factor(factor, claim):
                 yield from (term * factor.value, term / factor.value)
@@ -109,7 +376,7 @@ def _sums(terms: list[Decimal]) -> Iterator[Decimal]:
         yield from (sum(three, Decimal(0)) for three in combinations(terms, 3))
 
 
-def _is_factor(factor: Amount, claim: Amount) -> bool:
+def _is_factor(factor: _Amount, claim: _Amount) -> bool:
     return not factor.units & claim.units and factor.units.isdisjoint(CURRENCIES) and factor.value <= _MAX_COUNT
 
 

@@ -1,35 +1,34 @@
-"""The checkable claims of a text: its values, names and quotations. Linear in the length of the text.
+"""Reads the values in a text: numbers, dates, times and codes. Linear in the length of the text.
 
 A value has all readings that its spelling allows: ``1.190`` is 1190 or 1.19, ``03/04/2025`` a day in March or in April.
 """
 
 from __future__ import annotations
 
+import html
 import re
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Context, Decimal, localcontext
 from functools import lru_cache, wraps
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from agentraft_ray.verifier._content import pieces
-from agentraft_ray.verifier._vocabulary import CURRENCIES, folded, vocabulary
+from agentraft_ray.verifier._content import composed, pieces
+from agentraft_ray.verifier._vocabulary import CURRENCIES, folded, size_of, vocabulary
 
 __all__ = [
     "ANY_UNIT",
-    "TITLES",
+    "COMMON_WORDS",
+    "UNCASED",
     "Day",
     "Mention",
-    "Name",
     "decimal_mark_of",
+    "declared_scales",
     "exact",
     "for_any_size",
-    "identifiers",
     "is_halved",
     "language_of",
     "mentions",
-    "names",
-    "quotations",
-    "sizes_apart",
+    "readable",
 ]
 
 Day = tuple[int | None, int | None, int | None]
@@ -45,13 +44,15 @@ _SHARE_MAX = 16
 _NOON = 12 * 60
 _LEAD_CHARS = 4  # the text before the first digit of a value, apart from the letters of a code: "USD "
 _SAMPLE_CHARS = 4_000
+_CONTEXT_CHARS = 100
+_MIN_PADDED_DIGITS = 3  # "05" is a number, "007" a code
 
 _VALUES = {
     "account": r"[A-Z]{2}\d\d(?: ?[A-Z\d]{4}){2,7}(?: ?\d{1,3})?(?!\w)",
-    "ymd": r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)|(?:\d{4}\0)?\d{1,2}\0\d{1,2}\0",  # \0: a letter such as 年
+    "ymd": r"(?:19|20)\d\d(?P<sep>[-/.])\d{1,2}(?P=sep)\d{1,2}(?!\d)|(?:\d{4}\x01)?\d{1,2}\x01\d{1,2}\x01",  # \x01: 年, 月 or 日
     "dmy": (
         r"\d{1,2}(?P<mark>[./-]) ?\d{1,2}(?P=mark) ?(?:(?:19|20)\d\d|\d\d)(?![\d%]|\.\d)"
-        r"|(?:0?[1-9]|[12]\d|3[01])\. ?(?:0?[1-9]|1[0-2])\.(?!\d)"
+        r"|(?:0?[1-9]|[12]\d|3[01])\. (?:0?[1-9]|1[0-2])\.(?!\d)"
     ),
     "phone": (
         r"\+(?=(?:[ ()./-]{0,3}\d){7})\d(?:(?: ?[./-] ?| ?\(| )?\d+\)?){1,10}"
@@ -59,24 +60,26 @@ _VALUES = {
         r"|\(\d{3}\) ?\d{3}[ -]\d{4}|\d{3}(?: \d\d){3}(?!\d)|\d{3}-\d{3}-\d{4}"
     ),
     "clock": (
-        r"\d{1,2}(?:(?::\d\d(?::\d\d)?| ?h ?\d\d(?! ?min)m?)(?=[ap]m|[\W_]|\Z)"
-        r"|(?:\.\d\d)?(?= ?(?:[ap]\.? ?m\b|Uhr\b)))"
+        r"\d{1,2}(?:(?::(?:\d\d(?::\d\d)?|0)| ?h ?\d\d(?! ?min)m?)(?=(?i:[ap]m)|[\W_]|\Z)"
+        r"|(?:\.\d\d)?(?= ?(?:(?i:[ap]\.? ?m)\b|Uhr\b)))"
     ),
-    "pair": r"\d{1,6}/\d{1,6}(?![\w/])",  # 1/2, 24/7
+    "pair": r"\d{1,6}/\d{1,6}(?![\w/]|[.,]\d)",  # 1/2, 24/7
+    "period": r"(?:(?:[QH][1-4]|[1-4][QH])(?:['\u2019]|[FC]Y)?|[FC]Y['\u2019]?)(?:(?:19|20)?\d\d)(?!\w)|[1-4][QH](?!\w)",  # 3Q25, FY2024
     "code": (
         r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_)"  # "under-16s" and `weight_16` are words and a number
-        r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*"
+        r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*|\d{1,2}-[A-Z](?![\w-])"
     ),
 }
 _NUMBER = (
-    rf"(?P<sign>(?<!\d\.)[-\u2212](?=[^ ]))?(?P<money>(?:{'|'.join(CURRENCIES)}|[$€£¥]) ?)?(?P<minus>(?<!\d\.)[-\u2212](?=[\d.,]))?"
+    rf"(?P<sign>(?<!\d\.)[-\u2212](?=[^ ]))?(?P<money>(?:{'|'.join(CURRENCIES)}|[$€£¥₹]) ?)?(?P<minus>(?<!\d\.)[-\u2212](?=[\d.,]))?"
     r"(?P<digits>\d{1,3}(?:[ '\u2019_]\d{3})+(?!\d)(?:[.,]\d+)?|\d+(?:[.,]\d+){0,12}|[.,]\d+)?"
     r"(?P<part> ?[¼½¾⅓⅔⅛]|(?<=\d) [1-7]/[2-8](?![\d/]))?(?<=[\d¼½¾⅓⅔⅛])"
 )
 _VALUE = re.compile(rf"(?:(?<![^\W_])|(?<=\d[x×]))(?:{'|'.join(f'(?P<{kind}>{pattern})' for kind, pattern in _VALUES.items())}|{_NUMBER})")
-_UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")  # letters of scripts without capitals, which touch numbers
+UNCASED = re.compile(r"[^\W\d_\0-\u058f\u1e00-\u1fff\uff21-\uff5a]")  # letters of scripts without capitals, which touch numbers
+_DATE_LETTERS = re.compile("[年月日년월일号]")
 _DIGIT = re.compile(r"[\d¼½¾⅓⅔⅛]")
-_SPACES = re.compile("[\u00a0\u202f\u2009]")
+_MARKS = str.maketrans("\u00a0\u202f\u2009\u066c\u066b\u066a", "   '.%")  # spaces, and the Arabic marks in numbers
 _STAMP = re.compile(r"(?<=\d-\d\d)T(?=\d\d:\d\d)|(?<=:\d\d:\d\d)[+-]\d\d:\d\d(?!\d)")  # what joins a day and a time, and the time's offset
 _SQUARES = re.compile(r"(\d ?[kcdm]?m)([23])(?!\w|[.,]\d)")  # 60 m2
 _HUNK = re.compile(r"^@@ -(\d+)(?:,\d+)? \+(\d+)(?:,\d+)?(?= @@)", re.MULTILINE)  # of a change to code: where it begins
@@ -85,36 +88,61 @@ _PARTS = {"¼": "0.25", "½": "0.5", "¾": "0.75", "⅓": "0.333333", "⅔": "0.
 _MONTH_BEHIND = re.compile(
     r"(?:st|nd|rd|th|er|\.|º|°|ª)?[ -]{1,2}(?:of |de |di |d')?(?P<month>[^\W\d_]{3,12})\.?,?(?: (?:de |del |of )?(?P<year>\d{4})(?!\d))?"
 )
-_MONTH_BEFORE = re.compile(r"(?<![^\W\d_])([^\W\d_]{3,12})\.? (?:the |de |del )?\Z")
+_MONTH_BEFORE = re.compile(r"(?<![^\W\d_])([^\W\d_]{3,12})\.?\s(?:the |de |del )?\Z")
+_VERBS = ("may", "march")  # in lower case, these are months only next to a year
 _YEAR_BEHIND = re.compile(r"(?:st|nd|rd|th)?,? ((?:19|20)\d\d)(?!\d)")
 _RANGE = re.compile(
     r"(?:st|nd|rd|th|er|\.|º|°)?"
-    r"(?: ?(?:[-=]>|[-\u2010-\u2015\u2212/→]) ?| (?:bis(?: zum)?|to|and|und|until|till|through|au|et|à|al|a|y|e)(?: the)? )\+?"
+    r"(?: ?(?:[-=]>|[-\u2010-\u2015\u2212/→]) ?| (?:bis(?: zum)?|to|or|and|und|until|till|through|au|et|à|al|a|y|e)(?: the)? )\+?"
 )
 _CODE_BEHIND = re.compile(r"[A-Z]\w*|[a-wyz]{1,3}\d\w*")
 _QUARTER_BEHIND = re.compile(r"(?:[^\W\d_]{1,3}|[º°ª.])? ([^\W\d_]{5,12})")
-_SIZE_BEHIND = re.compile(r"([ -]?)(T€|[^\W\d_]{1,20})\.?")
+_SIZE_BEHIND = re.compile(r"(\)? |-|)(T€|[\u0900-\u0963]{2,12}|[^\W\d_]{1,20})\.?")
+_CURRENCY_BEFORE = re.compile(r"(?<![^\W_])([A-Z]{3}|[A-Z]{1,2}\$|Rs\.?|[^\w\s(]) ?\(?\Z")
+_TABLE_BEFORE = re.compile(r"(?:[\d)|$€£\t\n] *|  |\A)\(\Z")
+_LIST_WORD = re.compile(r" (?:and|or|und|et|y|e) ")
+_BETWEEN = r"\b(?:between|zwischen|entre|tra|fra|tussen)"
 _UNIT_BEHIND = re.compile(
     r"(?:\)| \([^()\n]{1,30}\))?[ -]?(?:de |d')?"
-    r"(?!(?:st|nd|rd|th|in(?= [^\W\d_]{2}))(?![^\W\d_]))"  # "2nd", "5 in the evening"
-    r"((?:[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})((?: [^\W\d_]{1,20}){0,3})"
+    r"(?!(?:st|nd|rd|th|in(?= (?:[^\W\d_]{2}|\d)))(?![^\W\d_]))"  # "2nd", "5 in the evening"
+    r"((?:° (?=[CF]\b)|[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})((?: [^\W\d_]{1,20}){0,3})"
 )
 _MINUS = re.compile(r"\b(?:minus|moins|menos|meno|минус) \Z", re.IGNORECASE)
 _LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")  # "timeout_s: 30"
 _ROUGHLY = re.compile(
-    r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less|fewer) than|under|up to|close to"
-    r"|ca|circa|rund|etwa|fast|knapp|gut|über|(?:mehr|weniger) als|unter|ungefähr|environ|près de|presque|(?:plus|moins) d[e']"
+    r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less|fewer) than|under|up to|close to|at least"
+    r"|estimated|ca|circa|rund|etwa|fast|knapp|gut|über|(?:mehr|weniger) als|unter|ungefähr|environ|près de|presque|(?:plus|moins) d[e']"
     r"|un[oa]s|cerca de|casi|(?:más|menos) de|alrededor de|aproximadamente|quasi|oltre|(?:più|meno) di|около|почти|более)[.:]?"
-    r"(?: (?:an?|the|una?|l[aeo]s?|il|i|den|die|das))? ?|[~≈约] ?)\Z",
+    r"(?: (?:an?|the|una?|l[aeo]s?|il|i|den|die|das))? ?|[~≈约] ?|(?:लगभग|करीब) )\Z",
     re.IGNORECASE,
 )
 _HIDDEN_DIGITS = {ord(digit): 0xE000 + int(digit) for digit in "0123456789"}  # so that those at that place were words
-_HALVES = {"einhalb": " Komma fünf", "anderthalb": "eins Komma fünf", " and a half": " point five"}
-_AND_A_HALF = re.compile("|".join(_HALVES), re.IGNORECASE)
+_HIDDEN_WORD = "\N{LATIN LETTER ALVEOLAR CLICK}"  # a word with this prefix is not converted to digits
+_LARGE = r"(?:[mb]ill?|trill?)(?:i[oó]n|i?ard|[oó]n|jo|jard|h[ãõ])\w{0,3}\b"
+# Rewrites that make text2num read number words as people do. Large size words stay words, so "millions of" has no value.
+_REWRITES = [
+    (re.compile(pattern, re.IGNORECASE), replacement)
+    for pattern, replacement in {
+        "einhalb": " Komma fünf",
+        "anderthalb": "eins Komma fünf",
+        " and a half": " point five",
+        rf"\b(?:half an?|eine halbe|medio|un demi|mezzo)[ -](?={_LARGE})": "0.5 ",
+        rf"\b(?:a )?quarter of a (?={_LARGE})": "0.25 ",
+        rf"\b(?:a|eine[rn]?) (?={_LARGE})": "1 ",
+        r"\b(?:por ciento|pour cent|p[eo]r cento)\b": "%",
+        r"(?<=[^\W\d_])-(?=(?:year|month|week|day|hour|minute|mile|kilo|met|foot|inch|pound|ton|acre|star|point|percent))": " ",
+        rf"({_BETWEEN} (?:\S+ ){{1,4}}?)(?=(?:and|y|et|e) (?!(?:\S+ ){{1,2}}(?:and|y|et|e) ))": rf"\1{_HIDDEN_WORD}",
+        r"\b(hundred|thousand) (?=and \S+ \1)": rf"\1 {_HIDDEN_WORD}",
+        r"\b(several|few|many|couple|per|mehrere|einige|paar|varios|quelques|plusieurs) (?=hund|thous|taus|cent|mil)": (
+            rf"\1 {_HIDDEN_WORD}"
+        ),
+        rf"\b(?={_LARGE}|(?:hundreds|thousands|tens|cientos|miles|hunderte|tausende)\b)": _HIDDEN_WORD,
+    }.items()
+]
 _LEFT_OVER = re.compile("(?<=[\ue000-\ue009] )1(?:00|(?:000)+)(?!\\d)")  # of "2.5 million", whose size word is read with the number
 
 # The commonest words of the languages whose number words are read. No word has two of these meanings.
-_COMMON_WORDS = {
+COMMON_WORDS = {
     word: language
     for language, words in {
         "en": "three four five seven nine ten the of and is was to by with for from that this are has will you we our it",
@@ -149,6 +177,24 @@ class Mention(NamedTuple):
     minute: int | None = None  # of the day
     code: str = ""  # its letters and digits
     in_words: bool = False
+    is_accounting: bool = False  # in parentheses in a table, so probably negative
+    context: str = ""  # the surrounding text, or the key of a number in data
+    span: tuple[int, int] = (0, 0)  # of the value in `context`
+
+    @property
+    def before(self) -> str:
+        """The text that precedes the value."""
+        return self.context[max(0, self.span[0] - _CONTEXT_CHARS) : self.span[0]]
+
+    @property
+    def after(self) -> str:
+        """The text that follows the value, or the range that the value opens."""
+        return self.context[self.span[1] : self.span[1] + _CONTEXT_CHARS]
+
+    @property
+    def is_year(self) -> bool:
+        """Whether the value looks like a year."""
+        return len(self.text) == 4 and self.text.isdecimal() and 1800 <= int(self.text) <= 2100
 
     @property
     def values(self) -> frozenset[Decimal]:
@@ -186,14 +232,45 @@ def language_of(text: str) -> str:
 def _language_of(text: str) -> str:
     counts: dict[str, int] = {}
     for word in _LETTERS.findall(text.lower()):
-        if word in _COMMON_WORDS:
-            counts[_COMMON_WORDS[word]] = counts.get(_COMMON_WORDS[word], 0) + 1
+        if word in COMMON_WORDS:
+            counts[COMMON_WORDS[word]] = counts.get(COMMON_WORDS[word], 0) + 1
     return max(counts, key=counts.__getitem__, default="")
 
 
 def decimal_mark_of(text: str) -> str:
     """The decimal mark in the language of a text; "" if unknown."""
     return {"": "", "en": "."}.get(language_of(text), ",")
+
+
+_ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925}
+_ERA_YEAR = re.compile(rf"({'|'.join(_ERAS)})(\d\d?|元)(?=年)")
+_ENTITY = re.compile(r"&(?:[a-z]{2,8}|#\d{3,5}|#39);")
+_LATEX = re.compile(r"\\(?:[dt]?frac|times|text|approx|div|cdot|left|[$%(\[])")
+_LATEX_REWRITES = [
+    (re.compile(pattern), replacement)
+    for pattern, replacement in {
+        r"\{,\}": ",",
+        r"\\[,;:! ]|\\q?quad|\\[()\[\]]|\$\$|\\\\|&(?= ?(?:=|\\approx))|\\(?:begin|end)\{\w{1,20}\*?\}": " ",
+        r" ?\\(?:text\w{0,2}|math\w\w|boxed)\{ ?([^{}]{0,200})\}": r" \1",
+        r"\\([$%&])": r"\1",
+        r"\\(?:times|cdot)": "\N{MULTIPLICATION SIGN}",
+        r"\\div": "/",
+        r"\\approx": "≈",
+        r"\\(?:[dt]?frac|left|right)": "",
+        r"\} ?\{": "}\N{DIVISION SLASH}{",
+        r"(?<=\S) {2,8}": " ",
+    }.items()
+]
+
+
+def readable(text: str) -> str:
+    """Return `text` with the same lines, but with LaTeX, HTML entities and Japanese era years replaced by plain notation."""
+    text = composed(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
+    if not text.isascii():
+        text = _ERA_YEAR.sub(lambda found: str(_ERAS[found[1]] + int(found[2].replace("元", "1"))), text)
+    for pattern, replacement in _LATEX_REWRITES if _LATEX.search(text) else ():
+        text = pattern.sub(replacement, text)
+    return text
 
 
 def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
@@ -203,84 +280,134 @@ def mentions(text: str, *, decimal_mark: str = "") -> Iterator[Mention]:
     """
     if " " not in text and not _DIGIT.search(text):
         return
-    language = language_of(text) or "en"
+    language = language_of(text)
     for start, piece in pieces(text):
         yield from (one._replace(start=start + one.start) if start else one for one in _mentions(piece, language, decimal_mark))
 
 
 def _mentions(text: str, language: str, decimal_mark: str) -> Iterator[Mention]:
-    from text_to_num import alpha2digit  # noqa: PLC0415
-
-    text = text if text.isascii() else text.encode("utf-8", "replace").decode("utf-8")  # a lone surrogate is refused below
-    text = _HUNK.sub(r"\1 \2", _SPACES.sub(" ", _STAMP.sub(lambda found: " " * len(found[0]), text)))
+    if not text.isascii():
+        text = text.encode("utf-8", "replace").decode("utf-8").translate(_MARKS)  # text2num rejects a lone surrogate
+    text = _HUNK.sub(r"\1 \2", _STAMP.sub(lambda found: " " * len(found[0]), text))
     text = _SQUARES.sub(lambda found: found[1] + ("²" if found[2] == "2" else "³"), text)
-    if _DIGIT.search(text):
-        yield from _in_digits(text, decimal_mark)
+    yield from _in_digits(text, language, decimal_mark)
     start = 0
     for line in text.split("\n"):
-        if " " not in line:
-            start += len(line) + 1
-            continue
-        hidden = _AND_A_HALF.sub(lambda found: _HALVES[found[0].lower()], line).translate(_HIDDEN_DIGITS)
-        counted = alpha2digit(hidden, language, threshold=0)
-        if counted != hidden:
-            yield from (one._replace(start=start, in_words=True) for one in _in_digits(_LEFT_OVER.sub("", counted), decimal_mark))
+        if " " in line and (converted := _words_as_digits(line, language or "en")):
+            yield from (one._replace(start=start, in_words=True) for one in _in_digits(converted, language, decimal_mark, in_words=True))
         start += len(line) + 1
 
 
-def _in_digits(text: str, decimal_mark: str) -> Iterator[Mention]:
-    cased = text if text.isascii() else _UNCASED.sub("\0", text)
-    before: Mention | None = None
+def _words_as_digits(line: str, language: str) -> str:
+    """Return the line with its number words as digits and its original digits hidden, or "" if it has no number words."""
+    from text_to_num import alpha2digit  # noqa: PLC0415
+
+    hidden = line.translate(_HIDDEN_DIGITS)
+    if alpha2digit(hidden.replace("-", " "), language, threshold=0) == hidden.replace("-", " ") and "halb" not in line:
+        return ""
+    for pattern, replacement in _REWRITES:
+        hidden = pattern.sub(replacement, hidden)
+    return _LEFT_OVER.sub("", alpha2digit(hidden, language, threshold=0)).replace(_HIDDEN_WORD, "")
+
+
+def _in_digits(text: str, language: str, decimal_mark: str, *, in_words: bool = False) -> Iterator[Mention]:
+    cased = text if text.isascii() else UNCASED.sub("\0", _DATE_LETTERS.sub("\x01", text))
+    previous: Mention | None = None
     position = 0
     while digit := _DIGIT.search(cased, position):  # most of a text is no value, and looking for one in it takes time
         begin = cased.rfind(" ", position, max(position, digit.start() - _LEAD_CHARS)) + 1
         found = _VALUE.search(cased, max(position, begin))
         if found is None:
             break
-        mention = _read(found, text, decimal_mark)
+        mention = _read(found, text, language, decimal_mark)
         position = max(found.start() + 1, mention.start + len(mention.text))
-        if before and _RANGE.fullmatch(text, before.start + len(before.text), mention.start):
-            before = _first_of_range(before, mention)
-        if before:
-            yield before
-        before = mention
-    if before:
-        yield before
+        mention = mention._replace(context=text, span=(mention.start, position))
+        if previous and (whole := _compound(previous, mention, in_words=in_words)):
+            previous = whole
+            continue
+        if previous and _RANGE.fullmatch(text, previous.span[1], mention.start):
+            previous, mention = _first_of_range(previous, mention), _last_of_range(previous, mention)
+        if previous:
+            yield previous
+        previous = mention
+    if previous:
+        yield previous
+
+
+def _compound(first: Mention, last: Mention, *, in_words: bool) -> Mention | None:
+    """Return the amount of which the two are parts, as in "2 lakh 50 thousand" and 1億2000万, or None."""
+    if first.size == 1 or len(first.written) != 1 or not last.written or not 0 < max(last.values) < first.size:
+        return None
+    gap = first.context[first.span[1] : last.start]
+    is_joined = not gap or (gap == " " and (in_words or last.size > 1 or UNCASED.match(first.text[-1])))
+    if not is_joined or not last.text[0].isdecimal() or not size_of(re.split(r"[\d ]", first.text)[-1][-12:]):
+        return None
+    head = min(first.values)
+    total = (head + max(last.values).copy_sign(head)) / last.size
+    whole = last._replace(text=first.text + gap + last.text, start=first.start, span=(first.start, last.span[1]), code="")
+    return whole._replace(written=frozenset((total,)), units=first.units or last.units)
 
 
 def _first_of_range(first: Mention, last: Mention) -> Mention:
     """The first of two values, completed by the second one: its month, its unit, its size word."""
-    if last.days and first.text.isdecimal():  # 3 to 10 October
-        return first._replace(days=frozenset((year, month, int(first.text)) for year, month, _ in last.days), written=_NONE)
-    if last.minute is not None and first.text.isdecimal() and int(first.text) < _NOON // 60:  # 3-4 pm
+    if last.days and first.text.isdecimal() and len(first.text) <= 2:  # 3 to 10 October
+        days = frozenset((year, month, int(first.text)) for year, month, _ in last.days)
+        return first._replace(days=days, written=first.written if last.written else _NONE)
+    if last.minute is not None and first.text.isdecimal() and len(first.text) <= 2 and int(first.text) <= _NOON // 60:  # 3-4 pm
         minute = 60 * int(first.text)
         return first._replace(minute=minute + _NOON if is_halved(last.text) and minute + _NOON < last.minute else minute)
     is_alike = not first.units or first.units & last.units or (not last.units and first.units <= set(CURRENCIES))
-    if first.written and last.written and first.size == 1 and is_alike:  # 12 to 18 km, $9.1-9.3bn
-        return first._replace(units=first.units or last.units, size=last.size, is_rough=first.is_rough or last.is_rough)
-    return first
+    if not (first.written and last.written and first.size == 1 and is_alike) or (first.is_year and not last.is_year):
+        return first
+    is_list = _LIST_WORD.fullmatch(first.context, first.span[1], last.start) and not re.search(_BETWEEN, first.before[-24:].lower())
+    shares_size = max(first.written) < 10 * abs(max(last.written)) and not (is_list and first.units != last.units)
+    if (last.size > 1 and not shares_size) or (is_list and 10 * max(first.written) < max(last.written)):  # "from 500 to 2 million"
+        return first
+    span = (first.start, last.span[1])  # 12 to 18 km, $9.1-9.3bn
+    return first._replace(units=first.units or last.units, size=last.size, is_rough=first.is_rough or last.is_rough, span=span)
 
 
-def _read(found: re.Match[str], text: str, decimal_mark: str) -> Mention:
+def _last_of_range(first: Mention, last: Mention) -> Mention:
+    """The second of two values, completed by the first one: the month of "April 18-26", the century of "2019-20"."""
+    if not (last.text.isdecimal() and len(last.text) <= 2):
+        return last
+    number = int(last.text)
+    if first.is_year and len(last.text) == 2:
+        return last._replace(written=last.written | {Decimal(first.text[:2] + last.text)})
+    stated = _YEAR_BEHIND.match(last.after)
+    days = ((int(stated[1]) if stated else year, month, number) for year, month, day in first.days if day and day < number <= 31)
+    return last._replace(days=frozenset(days))
+
+
+def _read(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
     start, stated = found.start(), text[found.start() : found.end()]
     if found["digits"] or found["part"]:
-        return _number(found, text, decimal_mark)
+        return _number(found, text, language, decimal_mark)
     if found["ymd"] or found["dmy"]:
         days = _days(stated, year_first=bool(found["ymd"]))
-        number = _decimals(stated.rstrip("."), decimal_mark) if found["dmy"] and stated.endswith(".") else _NONE
-        return Mention(stated, start, number, days=days, code="" if days else _compact(stated))
+        return Mention(stated, start, days=days, code="" if days else _compact(stated))
     if found["clock"]:
         return _clock(found, text)
+    if found["period"]:
+        return _period(stated, start)
     if found["pair"]:
         whole, part = (int(one) for one in stated.split("/"))
         days = _days(stated, year_first=False)
-        _, units, end = _counted(text, found.end(), frozenset())
+        _, units, end = _counted(text, found.end(), frozenset(), language)
         if 0 < whole < part <= _SHARE_MAX:
             return Mention(text[start:end], start, frozenset((Decimal(whole) / part,)), units=units, days=days, code=stated)
         return Mention(stated, start, fields=frozenset((Decimal(whole), Decimal(part))), days=days, code=stated)  # a blood pressure
     code = _compact(stated)
     quarter = re.fullmatch(r"[QT]([1-4])", code)
     return Mention(stated, start, code=f"Q{quarter[1]}" if quarter else code)
+
+
+def _period(stated: str, start: int) -> Mention:
+    """Read a fiscal period. Its code is the quarter or half and the year, such as "Q3 2025"; either may be missing."""
+    part = re.match(r"([QH])(\d)|(\d)([QH])", stated)
+    digits = re.sub(r"\D", "", stated[2:])
+    year = f"{19 if digits > '69' else 20}{digits}" if len(digits) == 2 else digits
+    return Mention(stated, start, code=f"{(part[1] or part[4]) + (part[2] or part[3]) if part else ''} {year}")
 
 
 def _compact(stated: str) -> str:
@@ -310,12 +437,14 @@ def _clock(found: re.Match[str], text: str) -> Mention:
         end = text.find(text[end : end + 20].lstrip()[:1], end) + len(half)
     if hour < 12 and half in vocabulary().afternoon:
         hour += 12
+    if hour == 12 and half.startswith("a") and is_halved(half):
+        hour = 0
     if hour > 24 or minute > 59:
         return Mention(text[start:end], start, code=found["clock"])
-    return Mention(text[start:end], start, minute=60 * hour + minute)
+    return Mention(text[start:end], start, minute=60 * (hour % 24) + minute)
 
 
-def _number(found: re.Match[str], text: str, decimal_mark: str) -> Mention:
+def _number(found: re.Match[str], text: str, language: str, decimal_mark: str) -> Mention:
     start, end, digits = found.start(), found.end(), found["digits"] or "0"
     values = _decimals(digits, decimal_mark) if len(digits) <= _DIGITS_MAX else _NONE
     if not values and "," not in digits:  # an address of the internet, a version, a number beyond all bounds
@@ -332,29 +461,51 @@ def _number(found: re.Match[str], text: str, decimal_mark: str) -> Mention:
         return dated
     if (quarter := _QUARTER_BEHIND.match(text, end)) and digits in "1234" and quarter[1].lower() in vocabulary().quarters:
         return Mention(text[start : quarter.end()], start, code=f"Q{digits}")
+    if len(digits) >= _MIN_PADDED_DIGITS and digits[0] == "0" and digits.isdecimal() and not found["money"]:
+        return Mention(text[found.start("digits") : end], found.start("digits"), code=digits)
+    return _quantity(found, text, values, language, decimal_mark)
+
+
+def _quantity(found: re.Match[str], text: str, values: frozenset[Decimal], language: str, decimal_mark: str) -> Mention:
+    """Read the sign, size word and unit around a number."""
+    start, end, digits = found.start(), found.end(), found["digits"] or "0"
     lead = text[max(0, start - 32) : start]
-    units = vocabulary().units.get(found["money"].strip(), frozenset()) if found["money"] else frozenset()
-    size, units, behind = _counted(text, end, units)
+    size, units, behind = _counted(text, end, _currency_before(found, text), language)
     if behind == end and (rest := _CODE_BEHIND.match(text, end)):  # 14C
         return Mention(text[start : rest.end()], start, code=_compact(text[start : rest.end()]))
     if not units and _LABELLED.search(lead):
         units = ANY_UNIT
+    is_accounting = False
     if found["sign"] or found["minus"] or _MINUS.search(lead):
         values = frozenset(-value for value in values)
-    elif lead.endswith("(") and text.startswith(")", behind):  # a loss, as accountants write it
+    elif lead.endswith("(") and ")" in (text[end : end + 1], text[behind : behind + 1]):  # a loss, as accountants write it
         values |= frozenset(-value for value in values)
+        is_accounting = text.startswith(")", end) and bool(_TABLE_BEFORE.search(lead) or not digits.isdecimal())
     is_time = re.fullmatch(r"(\d\d?)\.([0-5]\d)", digits)
+    is_day = not units - ANY_UNIT and text.startswith(".", end) and re.fullmatch(r"\d\d?\.\d\d?", digits)
+    is_row = "," in (text[start - 1 : start], text[end : end + 1]) or (" " in digits and decimal_mark != ",")
     return Mention(
         text[start:behind],
         start,
         values,
         size,
         units,
-        size > 1 or _ROUGHLY.search(lead) is not None,
-        _fields(digits) if "," in (text[start - 1 : start], text[end : end + 1]) else _NONE,
+        _ROUGHLY.search(lead) is not None,
+        _fields(digits) if is_row else _NONE,
+        days=_days(digits, year_first=False) if is_day else frozenset(),
         minute=60 * int(is_time[1]) + int(is_time[2]) if is_time and not units else None,
         code=whole if len(whole := digits.replace(" ", "")) >= _PHONE_DIGITS_MIN and whole.isdecimal() else "",
+        is_accounting=is_accounting,
     )
+
+
+def _currency_before(found: re.Match[str], text: str) -> frozenset[str]:
+    money = (found["money"] or "").strip()
+    end = found.start("money") + len(money) if money else found.start()
+    prefix = _CURRENCY_BEFORE.search(text, max(0, end - 6), end)
+    units = vocabulary().units
+    known = (units.get(folded(prefix[1])) if prefix else None) or units.get(money, frozenset())
+    return frozenset(unit for unit in known if unit.isupper())
 
 
 def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
@@ -373,7 +524,9 @@ def _decimals(digits: str, decimal_mark: str = "") -> frozenset[Decimal]:
 
 
 def _fields(digits: str) -> frozenset[Decimal]:
-    """What `70,248` is in a row whose fields are parted by commas."""
+    """The cells of `70,248` or `636 412` in a row of a table."""
+    if " " in digits:
+        return frozenset(value for cell in digits.split() for value in _decimals(cell, "."))
     return frozenset(Decimal(field) for field in digits.split(",")) if re.fullmatch(r"\d+(?:,\d+)+", digits) else _NONE
 
 
@@ -386,7 +539,7 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
     """The day of which the number is a part: "3 April 2024", "April 3rd", "April 2024"."""
     months, number = vocabulary().months, int(digits)
     behind = _MONTH_BEHIND.match(text, end) if 1 <= number <= 31 else None
-    if behind and behind["month"].lower() in months:
+    if behind and behind["month"].lower() in months and (behind["year"] or behind["month"] not in _VERBS):
         day = (int(behind["year"]) if behind["year"] else None, months[behind["month"].lower()], number)
         return Mention(text[start : behind.end()], start, days=frozenset((day,)))
     before = _MONTH_BEFORE.search(text, max(0, start - 20), start)
@@ -396,30 +549,29 @@ def _day_in_words(digits: str, start: int, end: int, text: str) -> Mention | Non
     start = before.start(1)
     if 1900 <= number <= 2100:
         return Mention(text[start:end], start, days=frozenset(((number, month, None),)))
-    if 1 <= number <= 31:
-        year = _YEAR_BEHIND.match(text, end)
+    year = _YEAR_BEHIND.match(text, end)
+    if 1 <= number <= 31 and (year or before[1] not in _VERBS):
         return Mention(text[start : year.end() if year else end], start, days=frozenset(((int(year[1]) if year else None, month, number),)))
     return None
 
 
-def _counted(text: str, end: int, units: frozenset[str]) -> tuple[Decimal, frozenset[str], int]:
+def _counted(text: str, end: int, units: frozenset[str], language: str) -> tuple[Decimal, frozenset[str], int]:
     """What the size words behind a number multiply it by, the units that it is in, and where they end."""
-    words, size = vocabulary(), Decimal(1)
+    size = Decimal(1)
     while found := _SIZE_BEHIND.match(text, end):
-        word = _known(found[2], words.sizes)
+        word = "MM" if found[2] == "mm" and units else _known(found[2], vocabulary().sizes)
         if not word:
             break
         behind = found.start(2) + len(word)
-        is_sign = len(word) == 1 and word.isascii()
+        is_sign = (len(word) == 1 and word.isascii()) or word == "MM"
         is_money = bool(units) or any(code.isupper() for code in _unit_at(text, behind)[0])
         if is_sign and not is_money and (found[1] or word == "m"):  # 15 m are metres
             break
-        size, end = (
-            size * words.sizes.get(folded(word), words.sizes.get(word.lower(), Decimal(1))),
-            behind + text.startswith(".", behind) * (found.end() > behind),
-        )
+        is_slang = word == "mil" and "$" in text[max(0, end - 12) : end] and not language
+        size *= size_of(word, "en" if is_slang else language) or 1
+        end = behind + (len(word) <= 3 and found.end() > behind and text.startswith(".", behind))
     own, behind = _unit_at(text, end)
-    return (size, own, behind) if own and not units else (size, units, end)
+    return (size, own & units or own, behind) if own and (own & units or not units) else (size, units, end)
 
 
 def _unit_at(text: str, end: int) -> tuple[frozenset[str], int]:
@@ -439,155 +591,33 @@ def _known(word: str, words: Mapping[str, Any]) -> str:
     """`word` where it is known; of a script that does not part words, its longest known beginning."""
     if folded(word) in words or word.lower() in words:
         return word
-    if word and _UNCASED.match(word):
+    if word and UNCASED.match(word):
         return next((word[:length] for length in range(min(3, len(word)), 0, -1) if word[:length] in words), "")
     return ""
 
 
-_SIZE_APART = re.compile(r"(?<!\d)(?<!\d )(?<![^\W_])(?:[^\W\d_]{3,16}|T€|[kKmM](?=[€$£]))(?![^\W_])")
-
-
-def sizes_apart(text: str) -> frozenset[Decimal]:
-    """The values of the size words in `text` that belong to no number: to all of a table, as in "EUR million"."""
-    sizes = vocabulary().sizes
-    found = {folded(word) for _, piece in pieces(text) for word in _SIZE_APART.findall(piece)}
-    return frozenset(sizes[word] for word in found if word in sizes)
-
-
-# --- names --------------------------------------------------------------------------------------------------------------------
-
-WORD = re.compile(r"[^\W_]+(?:['\u2019&-][^\W_]+)*")
-TITLES = frozenset(
-    "mr mrs ms miss dr prof professor sir madam herr herrn frau monsieur madame mme m mlle señor señora sr sra don doña signor signora "
-    "signore sig dott dottor dottoressa ing senhor senhora meneer mevrouw pan pani".split()
-)
-_NEVER_NAMES = TITLES | frozenset(
-    "i you he she it we they dear hello hi hey thanks thank please yes no nr ok regards sincerely kind best yours subject re cc "
-    "cher chère chers estimado estimada estimados querido querida gentile gentili caro cara egregio lieber liebe geehrter geehrte "
-    "according según selon secondo segundo laut nach sie ihr ihre ihnen ihrem ihren ihrer suo sua suoi lei la le les un une der die das "
-    "british "
-    "bonjour cordialement merci hola gracias saludos atentamente buongiorno grazie saluti hallo guten tag danke grüße".split()
-)
-_LABEL = re.compile(
-    r"^[ \t>*#|-]*+(?:\d+[.)][ \t]+\**+)?[^\W\d_][^:\n|*]{0,50}(?::\**|\**:)(?=\s)"
-    r"|^[ \t]*(?:#.*|\*\*[^*\n]+\*\*)$|<[^<>\n]{1,200}>|`[^`\n]*`",
+_MONEY = r"(?:[$€£¥₹]|\b(?:[A-Z]{3}|Rs\.?))"
+_SCALE_WORD = r"(?i:thousands?|tausend|tsd|milliers|miles|migliaia|[mb]ill?i?[oó]n(?:s|es|en|i)?|milliard\w{0,2}|mio|mrd|lakhs?|crores?)"
+_SCALE = re.compile(
+    rf"(?:(?i:[ie]n)[\s_]?(?:{_MONEY} ?)?|{_MONEY} ?|[(\[_|] ?|^ ?|, )(?P<word>{_SCALE_WORD})"
+    rf"(?:(?![^\W\d_]| (?:of|de|di|von) )|(?= ?(?i:of|de|di) ?(?:{_MONEY}|(?i:u\.?s|dol|dól|euro|pound|share|canad|swiss)))|(?=except))"
+    rf"|{_MONEY} ?(?P<sign>[kKmMB]|mn|bn|MM)\b|(?<![^\W_])(?<!\d )(?P<prefix>[TkKM]|Md|m)(?:[€$£]|EUR\b|USD\b|CHF\b|eur\b|usd\b)"
+    r"|(?P<zeros>(?:[$€£(]|[^\d]['\u2019])000s?(?![\d,.]))|(?P<unit>百万|千|万|億|亿)[円元]",
     re.MULTILINE,
 )
-_TABLE_HEAD = re.compile(r"^(?=[^\n|]*\|)[^\n]*\n(?=[ \t]*\|?[ \t]*:?-{2,})", re.MULTILINE)
-_ELISION = re.compile(r"(?<![^\W_])(?:[cdjlmnstCDJLMNST]|[Qq]u|[Dd]ell|[Aa]ll)['\u2019](?=[^\W\d_]{3})")
-_CONTRACTION = re.compile(r"['\u2019](?:ve|ll|re|d|m)\Z")
-_SENTENCE_ENDS = frozenset(".!?\n|\u2022:")
-_PROSE_WORDS_MIN = 6
-_NAME_WORDS_MAX = 8
-_LINE_CHARS = 60
+_NUMBER_BEFORE = re.compile(r"\d ?\Z")
 
 
-class Name(NamedTuple):
-    """Capitalised words in a row that are no ordinary ones.
+def declared_scales(text: str) -> frozenset[Decimal]:
+    """Return the scales that a text declares for the numbers of a table, as in "(in millions)" or "EUR thousand".
 
-    `has_title`: they follow a Mr, a Frau or a Señora. `may_be_words`: their neighbours are capitalised too, in German or in a separate
-    line.
+    A size word that belongs to a number, or to a vague amount such as "millions of people", declares nothing.
     """
-
-    text: str
-    start: int
-    has_title: bool
-    may_be_words: bool
-
-
-def names(text: str, is_given: Callable[[Name], bool]) -> Iterator[Name]:
-    """The names in `text` that are not given, without greetings, headings and labels, months, units and ordinary words in capitals.
-
-    In prose a single word that opens a sentence is capitalised anyway and does not count. In German all nouns are capitalised: there it
-    takes a title or a second word.
-    """
-    for start, piece in pieces(text):
-        yield from (one._replace(start=start + one.start) if start else one for one in _names(piece, is_given))
-
-
-def _names(text: str, is_given: Callable[[Name], bool]) -> Iterator[Name]:
-    text = _TABLE_HEAD.sub(lambda found: " " * (len(found[0]) - 1) + "\n", _LABEL.sub(lambda found: " " * (len(found[0]) - 1) + ":", text))
-    text = _ELISION.sub(lambda found: " " * len(found[0]), text)
-    is_prose = len(text.split(None, _PROSE_WORDS_MIN)) > _PROSE_WORDS_MIN or text.rstrip().endswith((".", "!", "?"))
-    is_german = is_prose and language_of(text) == "de"
-    run: list[re.Match[str]] = []
-    opens, end = True, 0
-    for word in WORD.finditer(text):
-        between, end = text[end : word.start()], word.end()
-        is_next = bool(run) and (
-            between == " " or (between == ". " and ((len(run[-1][0]) == 1 and not (is_german and run[1:])) or run[-1][0].lower() in TITLES))
-        )
-        if not (is_next and word[0][0].isupper() and len(run) < _NAME_WORDS_MAX):
-            if run:
-                yield from _name(text, run, is_given, opens=opens and is_prose, is_german=is_german)
-            run, opens = [], word.start() == len(between) or not _SENTENCE_ENDS.isdisjoint(between)
-        if word[0][0].isupper():
-            run.append(word)
-    yield from _name(text, run, is_given, opens=opens and is_prose, is_german=is_german)
-
-
-def _name(text: str, run: list[re.Match[str]], is_given: Callable[[Name], bool], *, opens: bool, is_german: bool) -> Iterator[Name]:
-    has_title = False
-    if is_german and opens and len(run) > 1 and run[0][0].lower() not in TITLES:  # "Neue Maschinen"
-        run = run[1:]
-    while run and _is_no_name(run[-1][0]):
-        run = run[:-1]
-    for is_ordinary in (_is_no_name, _is_ordinary):  # the dictionary is asked last, as it takes a while to load
-        while run and is_ordinary(run[0][0]):
-            has_title = run[0][0].lower() in TITLES
-            run, opens = run[1:], False
-        if not run or not (has_title or len(run) > 1 or not (opens or is_german)):
-            return
-        start, end = run[0].start(), run[-1].end()
-        if len(run) == 1 and text[end : end + 2].lstrip(" ").startswith(":"):  # "Price: 5 EUR"
-            return
-        line = text[text.rfind("\n", max(0, start - _LINE_CHARS), start) + 1 : end + 1]
-        is_alone = "\n" in text and len(line) < _LINE_CHARS and line.strip() == text[start:end]
-        name = Name(text[start:end], start, has_title, not has_title and (is_german or is_alone))
-        if is_given(name):
-            return
-    yield name
-
-
-def _is_ordinary(word: str) -> bool:
-    import simplemma  # noqa: PLC0415 - its dictionary takes a while
-
-    return bool(simplemma.lemmatize(word, lang="en")[:1].islower())
-
-
-def _is_no_name(word: str) -> bool:
-    words, lower = vocabulary(), _CONTRACTION.sub("", word.lower())
-    known = lower in _NEVER_NAMES or lower in _COMMON_WORDS or lower in words.months or lower in words.weekdays or lower in words.languages
-    if known or folded(word) in words.units or folded(word) in words.sizes:
-        return True
-    return word.isupper() or any(char.isdigit() for char in word)
-
-
-_IDENTIFIER = re.compile(r"`([^`\n]{1,200})`")
-
-
-def identifiers(text: str) -> Iterator[tuple[str, int]]:
-    """The names of functions and variables in `code`."""
-    for found in _IDENTIFIER.finditer(text):
-        for word in re.finditer(r"[^\W\d]\w*", found[1]):
-            yield word[0], found.start()
-
-
-# --- quotations ---------------------------------------------------------------------------------------------------------------
-
-_QUOTED = re.compile(
-    r'(?<![\w"])"(?=[^\s"])([^"]+)"(?!\w)|\u201c([^\u201c\u201d]+)\u201d|«([^«»]+)»'
-    r"|\u201e([^\u201c-\u201e]+)[\u201c\u201d]|(?<!\w)\u201d(?=[^\s\u201d])([^\u201c\u201d]+)\u201d|»([^«»]+)«|[「『]([^「『」』]+)[」』]"
-)
-_BLOCK_QUOTE = re.compile(r"(?:^[ ]{0,3}>[^\n]*(?:\n|\Z))+", re.MULTILINE)
-
-
-def quotations(text: str) -> Iterator[tuple[str, int]]:
-    """(quoted text, where it starts) for double quotes of any kind within a paragraph, and for ``>`` blocks."""
-    for found in _QUOTED.finditer(text if text.isascii() else _UNCASED.sub("\0", text)):
-        quoted = text[slice(*found.span(found.lastindex or 0))]
-        if "\n\n" not in quoted:
-            yield quoted, found.start()
-    for found in _BLOCK_QUOTE.finditer(text):
-        lines = [line.lstrip(" >").strip() for line in found.group().splitlines()]
-        yield " ".join(line for line in lines if line), found.start()
+    scales = set()
+    for piece, found in ((part, one) for _, part in pieces(text) for one in _SCALE.finditer(part)):
+        word = found["word"] or found["sign"] or found["prefix"] or found["unit"] or "thousand"
+        if found["word"] or not _NUMBER_BEFORE.search(piece, max(0, found.start() - 2), found.start()):
+            word = {"T": "K", "k": "K", "m": "M", "百万": "M", "milliers": "K", "miles": "K", "migliaia": "K"}.get(word, word)
+            is_distance = found["word"] == "miles" and not piece.startswith(" de", found.end())
+            scales.add(None if is_distance else size_of(word, language_of(text)))
+    return frozenset(scale for scale in scales if scale)

@@ -12,16 +12,19 @@ from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._content import leaves, structured
 
-__all__ = ["SUSPECT_SENTENCE", "UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in", "without_hints"]
+__all__ = ["DOUBTFUL", "MISCALCULATED", "SUSPECT_SENTENCE", "UNKNOWN_NAMES", "UNSUPPORTED", "messages_of", "sources_in", "without_hints"]
 
 UNSUPPORTED = "Not in the sources:"
 UNKNOWN_NAMES = "Check these names:"
+DOUBTFUL = "Check these against the sources:"
+MISCALCULATED = "These results do not follow from their calculations:"
 SUSPECT_SENTENCE = "Check this sentence against the sources:"
 
 # A retry receives a hint as a message, from an adapter or within a prompt of its own. The values that it quotes must not become sources.
 _HINT = re.compile(
     rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
-    rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{SUSPECT_SENTENCE}|Recomputing gives|The output does not have the required).*",
+    rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
+    r"|Recomputing gives|The output does not have the required).*",
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"(?<![^\W_])\d+(?:,\d{3})*(?:\.\d+)?(?![^\W_])")

@@ -9,20 +9,23 @@ from typing import Any, NamedTuple
 
 from agentraft_ray.extras import require_extra
 
-__all__ = ["CURRENCIES", "Vocabulary", "conversions", "folded", "names_of_place", "vocabulary"]
+__all__ = ["CURRENCIES", "PERCENT", "POINTS", "Vocabulary", "conversions", "folded", "names_of_place", "size_of", "vocabulary"]
 
 # If two languages disagree about a word, the later one counts: a billion is 10**9.
 _LANGUAGES = "ko ja zh el tr uk ru ro hu fi nb da sv cs pl nl pt it es fr de en_GB en".split()
 _NOUN_FIRST = frozenset("uk ru ro cs pl pt it es fr".split())  # "dollars des États-Unis", but "US dollars"
 _ABBREVIATED = frozenset("uk ru pl nl pt it es fr de en".split())  # whose short names of months are no words of the others
 
-CURRENCIES = tuple("EUR USD GBP CHF JPY CNY INR RUB UAH BRL KRW TRY PLN CZK HUF RON SEK NOK DKK CAD AUD MXN".split())
+_MAIN_CURRENCIES = "EUR USD GBP CHF JPY CNY INR RUB UAH BRL KRW TRY PLN CZK HUF RON SEK NOK DKK CAD AUD MXN".split()
+_MORE_CURRENCIES = "AED ARS CLP COP EGP HKD IDR ILS KES MYR NGN NZD PHP PKR QAR SAR SGD THB TWD VND ZAR".split()  # named in English only
+CURRENCIES = (*_MAIN_CURRENCIES, *_MORE_CURRENCIES)
+PERCENT, POINTS = "concentr-percent", "concentr-percentage-point"
 _UNITS = {
     "length": "kilometer meter centimeter millimeter mile yard foot inch nautical-mile",
     "area": "square-kilometer hectare square-meter square-centimeter acre square-foot square-mile",
     "volume": "cubic-meter liter deciliter centiliter milliliter cubic-centimeter gallon pint cup tablespoon teaspoon fluid-ounce barrel",
     "mass": "ton tonne kilogram gram milligram microgram pound ounce",
-    "duration": "year month week day hour minute second millisecond",
+    "duration": "century decade year month week day hour minute second millisecond",
     "power": "gigawatt megawatt kilowatt watt horsepower",
     "energy": "kilowatt-hour kilojoule joule kilocalorie",
     "speed": "kilometer-per-hour meter-per-second mile-per-hour knot",
@@ -34,10 +37,79 @@ _UNITS = {
     "angle": "degree",
     "concentr": "percent permille millimole-per-liter",
 }
-_MORE_SIZES = {"hundred": 2, "tsd": 3, "teur": 3, "thousands": 3, "T€": 3, "millions": 6, "mn": 6, "billions": 9, "lakh": 5, "crore": 7}
+# Everyday spellings and units that CLDR lacks. An underscore stands for a space.
+_SPELLINGS = {
+    "mass-microgram": "mcg ug",
+    "mass-milligram": "mgs",
+    "mass-kilogram": "kgs kilo kilos",
+    "mass-pound": "lbs",
+    "mass-tonne": "metric_ton metric_tons",
+    "mass-stone": "stone",
+    "length-kilometer": "kms",
+    "length-micrometer": "μm micron microns micrometer micrometers micrometre micrometres",
+    "length-nanometer": "nm nanometer nanometers nanometre nanometres",
+    "length-furlong": "furlong furlongs",
+    "length-fathom": "fathom fathoms",
+    "area-square-foot": "sqft square-foot",
+    "area-square-meter": "sqm sq_m qm",
+    "volume-cubic-centimeter": "cc",
+    "volume-microliter": "μl μL mcl microliter microliters microlitre microlitres",
+    "volume-quart": "qt quart quarts",
+    "volume-bushel": "bushel bushels",
+    "duration-year": "yr yrs année années",
+    "duration-month": "mo mos",
+    "duration-week": "wk wks",
+    "duration-hour": "hr hrs",
+    "duration-minute": "mins",
+    "duration-second": "sec secs",
+    "energy-watt-hour": "Wh watt-hour watt-hours watt_hours",
+    "energy-kilowatt-hour": "kwh KWh kilowatt_hours",
+    "energy-megawatt-hour": "MWh megawatt-hour megawatt-hours megawatt_hours",
+    "energy-gigawatt-hour": "GWh gigawatt-hour gigawatt-hours gigawatt_hours",
+    "energy-terawatt-hour": "TWh terawatt-hour terawatt-hours terawatt_hours",
+    "energy-kilocalorie": "calorie calories",
+    "speed-kilometer-per-hour": "kph kmh",
+    "pressure-psi": "psi pounds_per_square_inch",
+    "pressure-kilopascal": "kPa kilopascal kilopascals",
+    "bandwidth-kilobit-per-second": "kbps kbit/s kilobits_per_second",
+    "bandwidth-megabit-per-second": "mbps mbit/s megabits_per_second",
+    "bandwidth-gigabit-per-second": "gbps gbit/s gigabits_per_second",
+    "temperature-celsius": "celsius centigrade ºC °_C degrees_c degree_c degrees_centigrade ℃",
+    "temperature-fahrenheit": "fahrenheit ºF °_F degrees_f degree_f ℉",
+    PERCENT: "pct per_cent por_ciento pour_cent per_cento por_cento प्रतिशत फीसदी ％",
+    POINTS: "pp ppt ppts percentage_point percentage_points percentage-point prozentpunkt prozentpunkte prozentpunkten "
+    "point_de_pourcentage points_de_pourcentage punto_porcentual puntos_porcentuales punti_percentuali",
+    "concentr-basis-point": "bp bps basis_point basis_points basis-point basispunkte basispunkten points_de_base puntos_básicos",
+    "USD": "US$ bucks u.s._dollars",
+    "CAD": "C$",
+    "SGD": "S$",
+    "INR": "Rs",
+    "CNY": "RMB renminbi",
+}
+_MORE_SIZES = {
+    word: Decimal(10) ** exponent
+    for exponent, words in {
+        2: "hundred 百",
+        3: "tsd teur keur thousands T€ 千 हजार हज\u093cार",
+        5: "lakh lakhs lac lacs लाख",
+        6: "millions mn MM mln meur musd मिलियन",
+        7: "crore crores करोड\u093c",
+        9: "billions bln Md Mds अरब बिलियन",
+        12: "trillions tn trn Bio",
+    }.items()
+    for word in words.split()
+}
+_LONG_SCALE = {"billion": 12, "billions": 12, "trillion": 18, "trillions": 18}
+_LOCAL_SIZES = {"de": _LONG_SCALE, "fr": _LONG_SCALE, "en": {"mil": 6}}  # exponents of words that differ between languages
+_US_STATES = (
+    "al:alabama ak:alaska az:arizona ar:arkansas ca:california co:colorado ct:connecticut de:delaware fl:florida ga:georgia hi:hawaii "
+    "id:idaho il:illinois in:indiana ia:iowa ks:kansas ky:kentucky la:louisiana me:maine md:maryland ma:massachusetts mi:michigan "
+    "mn:minnesota ms:mississippi mo:missouri mt:montana ne:nebraska nv:nevada oh:ohio ok:oklahoma or:oregon pa:pennsylvania "
+    "tn:tennessee tx:texas ut:utah vt:vermont va:virginia wa:washington wi:wisconsin wy:wyoming us:america usa:america uk:britain"
+)
 _CENT = "currency-cent"
 _CENTS = "p pence cent cents ct centime centimes céntimo céntimos centesimo centesimi".split()
-_ENGLISH_TOO = ("set", "out", "ago")  # short for months elsewhere
+_ENGLISH_TOO = ("set", "out", "ago", "bill", "bin", "bio")  # months or size words in other languages
 _LOOSELY = {"degree": {"temperature-celsius", "temperature-fahrenheit"}, "ton": {"mass-tonne"}}  # as in spoken language
 _SIGNS = frozenset("mtglLWVAsh%")  # other single letters are words, or parts of codes
 _AFTERNOON = ("pm", "p.m.", "de la tarde", "de la noche")
@@ -58,8 +130,16 @@ class Vocabulary(NamedTuple):
 
 def folded(word: str) -> str:
     """A word in the form of the vocabulary: up to three letters as they are written (MW is not mW), longer ones in lower case."""
-    word = word.rstrip(".")
+    word = word.rstrip(".").replace("\N{MICRO SIGN}", "\N{GREEK SMALL LETTER MU}")
     return word if len(word) <= 3 else word.lower()
+
+
+def size_of(word: str, language: str = "") -> Decimal | None:
+    """Return the value of a size word, such as 1000000 for "million", or None for any other word."""
+    if exponent := _LOCAL_SIZES.get(language, {}).get(word.lower()):
+        return Decimal(10) ** exponent
+    sizes = vocabulary().sizes
+    return sizes.get(folded(word)) or sizes.get(word.lower())
 
 
 @cache
@@ -87,12 +167,15 @@ def vocabulary() -> Vocabulary:
     words.units.update(dict.fromkeys(_CENTS, frozenset((_CENT,))))
     for word in _ENGLISH_TOO:
         words.months.pop(word, None)
-    words.sizes.update((word, Decimal(10) ** exponent) for word, exponent in _MORE_SIZES.items())
+        words.sizes.pop(word, None)
+    for unit, spellings in _SPELLINGS.items():
+        words.units.update((folded(word.replace("_", " ")), frozenset((unit,))) for word in spellings.split())
+    words.sizes.update(_MORE_SIZES)
     return words._replace(quarters=frozenset(quarters), afternoon=frozenset(afternoon))
 
 
 def names_of_place(name: str) -> frozenset[str]:
-    """What a country or continent is called in other languages, in lower case; empty for anything else."""
+    """Return the names of a country or continent in other languages, in lower case, or the code of a US state, in upper case."""
     return _places().get(name.lower(), frozenset())
 
 
@@ -104,7 +187,10 @@ def _places() -> dict[str, frozenset[str]]:
     for language in _LANGUAGES:
         for code, name in Locale.parse(language).territories.items():
             by_code.setdefault(code, set()).add(name.lower())
-    return {name: frozenset(names) for names in by_code.values() for name in names}
+    places = {name: frozenset(names) for names in by_code.values() for name in names}
+    for code, name in (state.split(":") for state in _US_STATES.split()):
+        places[name] = places.get(name, frozenset()) | {code.upper()}
+    return places
 
 
 def _sizes(language: str) -> dict[str, Decimal]:
@@ -142,9 +228,10 @@ def _add_currencies(language: str, units: dict[str, frozenset[str]]) -> None:
     from babel.numbers import get_currency_name, get_currency_symbol  # noqa: PLC0415
 
     locale = Locale.parse(language)  # once, because each call would do it again
-    for code in CURRENCIES:
+    for code in CURRENCIES if language == "en" else _MAIN_CURRENCIES:
         symbol = get_currency_symbol(code, locale)
         names = [re.split(r"[\s-]", get_currency_name(code, count, locale)) for count in (1, 2, 5)]
+        units.update((folded(" ".join(name)), frozenset((code,))) for name in names if len(name) > 1)  # "Canadian dollars"
         for word in {code, symbol, symbol[-1], *(name[0 if language in _NOUN_FIRST else -1] for name in names)}:
             if len(word) > 1 or (word not in ".," and not (word.isalnum() and word.isascii())):
                 units[folded(word)] = units.get(folded(word), frozenset()) | {code}
@@ -157,11 +244,16 @@ def conversions(unit: str) -> tuple[tuple[str, Decimal], ...]:
         return tuple((currency, Decimal("0.01")) for currency in CURRENCIES)
     if unit in CURRENCIES:
         return ((_CENT, Decimal(100)),)
+    if unit in (PERCENT, POINTS):
+        return (("concentr-basis-point", Decimal(100)),)
+    if unit == "concentr-basis-point":
+        return ((POINTS, Decimal("0.01")), (PERCENT, Decimal("0.01")))
     kind, _, name = unit.partition("-")
-    if kind not in _UNITS or kind in ("temperature", "concentr", "angle"):
+    if not name or kind in ("temperature", "concentr", "angle"):
         return ()
     measured = _registry().Quantity(Decimal(1), _in_pint(name))
-    others = (other for other in _UNITS[kind].split() if other != name)
+    names = {*_UNITS.get(kind, "").split(), *(one.partition("-")[2] for one in _SPELLINGS if one.startswith(f"{kind}-"))}
+    others = sorted(names - {name})
     return tuple((f"{kind}-{other}", measured.to(_in_pint(other)).magnitude) for other in others)
 
 
@@ -175,4 +267,5 @@ def _registry() -> Any:
 def _in_pint(name: str) -> str:
     """`square-kilometer` as pint has it."""
     name = re.sub(r"(square|cubic)-(\w+)", lambda found: f"{found[2]}**{2 if found[1] == 'square' else 3}", name)
-    return name.replace("tonne", "metric_ton").replace("-per-", "/").replace("kilowatt-", "kilowatt*").replace("-", "_")
+    name = {"tonne": "metric_ton", "barrel": "oil_barrel", "decade": "decayear"}.get(name, name)  # pint's barrel has 31.5 gallons
+    return name.replace("-per-", "/").replace("watt-", "watt*").replace("-", "_")

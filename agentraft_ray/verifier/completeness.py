@@ -13,7 +13,9 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.verifier._content import fields_of, normalised, render, structured
 from agentraft_ray.verifier._mentions import for_any_size, mentions
+from agentraft_ray.verifier._names import has_person
 from agentraft_ray.verifier._sources import Sources
+from agentraft_ray.verifier._support import Support
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_empty, nonblocking, settable
 
 __all__ = ["CompletenessVerifier", "sections_of"]
@@ -156,8 +158,8 @@ def _repeated(item: Any, words: Sources) -> bool:
     stated = next(mentions(text), None)
     return (
         words.has_phrase(_LEGAL_FORM.sub("", text))
-        or words.has_person(text)
-        or (stated is not None and stated.text == text and words.states(stated))
+        or has_person(text, words)
+        or (stated is not None and stated.text == text and words.support(stated) is Support.FULL)
     )
 
 

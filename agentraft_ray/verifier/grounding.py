@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import functools
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -15,22 +15,15 @@ from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.extras import require_extra
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
-from agentraft_ray.verifier._arithmetic import Amount, amounts_of, computed
+from agentraft_ray.verifier._arithmetic import Arithmetic, Claim
 from agentraft_ray.verifier._content import composed, leaves, pieces, structured
-from agentraft_ray.verifier._mentions import (
-    Mention,
-    decimal_mark_of,
-    exact,
-    for_any_size,
-    identifiers,
-    mentions,
-    names,
-    quotations,
-    sizes_apart,
-)
+from agentraft_ray.verifier._index import is_number, number_in_data
+from agentraft_ray.verifier._mentions import Mention, decimal_mark_of, declared_scales, exact, for_any_size, mentions, readable
+from agentraft_ray.verifier._names import unknown_identifiers, unknown_names, unsupported_quotations
 from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier._sources import Sources
-from agentraft_ray.verifier._trace_sources import UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
+from agentraft_ray.verifier._support import Support
+from agentraft_ray.verifier._trace_sources import DOUBTFUL, MISCALCULATED, UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
 from agentraft_ray.verifier._vocabulary import CURRENCIES, vocabulary
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
 
@@ -38,10 +31,8 @@ __all__ = ["GroundingVerifier", "given_to"]
 
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
 _WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"
-_QUOTATION_WORDS_MIN = 2  # a single quoted word is a term, not a quotation
-_QUOTATION_CHARS_MIN = 8  # the same where no spaces tell words apart: Thai, Lao, Burmese, Khmer, Japanese, Chinese
 _SCALE = re.compile(r"(?<![\w.,-])([01]) ?(?:[-–]|to|bis|[àa]) ?([3-9]|10)(?![\w%]|[.,-]\d)")
-_UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
+_CALCULATION = "calculation"
 _MISPLACED = "value in the wrong place"
 
 Given = Callable[[VerifyInput], Any] | Iterable[Any]
@@ -58,14 +49,14 @@ def given_to(request: VerifyInput) -> list[Any]:
 
 
 class _Finding(NamedTuple):
-    """Something that appears in no source. `at` says where, in its text and its place of the output."""
+    """Something that the sources do not support. `at` says where, in its text and its place of the output."""
 
     kind: str
     place: str
     what: str
     text: str = ""
     start: int = 0
-    amounts: tuple[Amount, ...] = ()
+    support: Support = Support.NONE
 
     @property
     def at(self) -> str:
@@ -82,46 +73,29 @@ class _Finding(NamedTuple):
         return f"{self.value} ({', '.join(filter(None, notes))})" if any(notes) else self.value
 
 
-class _Numbers:
-    """Numbers the values of an output in order, and collects the supported ones as operands."""
-
-    def __init__(self) -> None:
-        self.supported: list[Amount] = []
-        self._count = 0
-
-    def add(self, claim: Mention, *, is_supported: bool) -> tuple[Amount, ...]:
-        self._count += 1
-        amounts = tuple(amounts_of(claim, self._count))
-        self.supported += amounts if is_supported else ()
-        return amounts
-
-
 class GroundingVerifier(Verifier):
-    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources; doubts one with such a name.
+    """Rejects as HALLUCINATION an output with a value or quotation that is in none of its sources, or with a wrong calculation.
 
-    `sources`: texts or data, or a (sync or async) function of the request that returns them; default `given_to`. `allow`: more
-    values that may be stated, such as computed ones; likewise values or a function.
+    Values are numbers, dates, times, phone numbers, accounts and other codes. They are compared by meaning, in the spelling of about two
+    dozen languages: ``1,000`` is ``1000.0``, ``$2M`` is ``2 million``, and 14 days are two weeks. Units, size words, signs and leading
+    zeros must agree. A rounded value must say so ("about", "$4.8 billion"). Quotations are compared letter for letter.
 
-    Values are numbers, days, times, phone numbers, accounts and other codes. They are compared by what they mean, in the spelling of
-    any of two dozen languages: ``1,000`` is ``1000.0``, ``$2M`` ``2 million``, ``15.03.26`` a day in March, 14 days are two weeks.
-    A rounded value must say that it is ("about", "$4.8 billion"). Numbers that only count the parts of the output are no claims.
-    Quotations are compared word for word.
+    The verifier abstains if it has only doubts, for example about a name that is in no source. It cannot tell whether a true value is used
+    for the right thing, except in `slots`. An output without any claim passes. Requires the extra `grounding`.
 
-    With `arithmetic`, a number also passes if it is a sum, difference, product, ratio or percentage of grounded numbers, and that is
-    unlikely to be a coincidence. This checks that the number can be computed, not that the calculation is the right one.
-
-    A name that is in no source gives an abstention whose hint has the name, so that the next judge decides, or else a person: names are
-    told from other words by capitals, dictionary and place, which is not certain.
-
-    `slots` maps places of a data output (``city``, ``items[0].id``) to what that very place may repeat: a dotted path into
-    ``{"goal", "inputs", "history"}`` or a function. It must be a whole value: 222 does not repeat DE222, nor 250 a -250. A text that
-    has the key of a slot but is not JSON throughout is rejected as FORMAT.
-
-    What it cannot see: names without capitals or in other letters than the source has, a single capitalised word that opens a sentence,
-    German surnames without a title or a first name, keys of data unless `keys`, times, UUIDs and enums in typed fields, and whether a
-    true value is used for the right thing outside of `slots`. An output without any claim passes.
-
-    Requires the extra `grounding`.
+    Args:
+        sources: Texts or data, or a sync or async function of the request that returns them. The default is `given_to`.
+        allow: Further values that the output may state, or a function that returns them.
+        slots: Maps places in a data output (``city``, ``items[0].id``) to the only source for that place: a dotted path into
+            ``{"goal", "inputs", "history"}``, or a function. The whole value must match: 222 does not match DE222 or -222. A text that has
+            the key of a slot but is not valid JSON is rejected as FORMAT.
+        numbers: Whether to check values.
+        names: Whether to check names.
+        quotations: Whether to check quotations.
+        arithmetic: Whether to evaluate written calculations, and to accept numbers that follow from grounded ones. This checks that a
+            calculation is correct, not that it is the one that the task needs.
+        keys: Whether to check the keys of data too.
+        version: Part of the verifier's identity. Change it when a function in the other arguments changes.
     """
 
     def __init__(
@@ -179,12 +153,8 @@ class GroundingVerifier(Verifier):
             found.extend(await self._wrong_slot(place, path, output, request))
         if not found:
             return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
-        if all(one.kind == "name" for one in found):
-            named = listing(one.value for one in found[:MAX_EVIDENCE])
-            return VerificationResult.abstain(
-                f"names that are in no source: {named}", hint=f"{UNKNOWN_NAMES} {named}.", verifier=self.name, evidence=_evidence(found)
-            )
-        return self._reject(found)
+        found.sort(key=lambda one: one.support)
+        return self._abstain(found) if found[0].support is Support.DOUBTFUL else self._reject(found)
 
     def _has_unread_slots(self, text: str) -> bool:
         keys = {re.split(r"[.\[]", place)[0] for place in self._slots} - {""}
@@ -193,42 +163,39 @@ class GroundingVerifier(Verifier):
     @for_any_size
     def _look_up(self, output: Any, given: list[Any]) -> list[_Finding] | None:
         """Every claim that appears in no source; None where there is too much to read."""
-        texts = (leaf for one in (output, *given) for _, leaf in leaves(one, keys=True))
-        if sum(len(text) if isinstance(text, (str, bytes)) else 1 for text in texts) > _CHARS_MAX:
+        sources, parts = Sources(given), list(leaves(output, keys=self._keys))
+        chars = sum(len(leaf) if isinstance(leaf, (str, bytes)) else 1 for _, leaf in parts)
+        if chars + sum(index.chars for index in sources.indexes) > _CHARS_MAX:
             return None
-        sources = Sources(given)
-        found: list[_Finding] = []
-        numbers = _Numbers()
-        for place, leaf in leaves(output, keys=self._keys):
-            if isinstance(leaf, str):
-                found.extend(self._not_in(sources, composed(leaf), place, numbers))
-            elif self._checks["number"]:
-                is_known = _is_known(leaf, sources)
-                is_number = isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool)
-                amounts = numbers.add(Mention("", 0, frozenset((exact(leaf),))), is_supported=is_known) if is_number else ()
-                found += [] if is_known else [_Finding("number", place, str(leaf), amounts=amounts)]
-        unsupported = [amount for one in found for amount in one.amounts] if self._checks["arithmetic"] else []
-        derived = computed(unsupported, numbers.supported, sources)
-        return [one for one in found if not (one.amounts and one.amounts[0].position in derived)]
+        parts = [(place, readable(leaf) if isinstance(leaf, str) else leaf) for place, leaf in parts]
+        found = list(self._unsupported_values(parts, sources)) if self._checks["number"] else []
+        return found + [one for place, leaf in parts if isinstance(leaf, str) for one in self._unsupported_words(leaf, place, sources)]
 
-    def _not_in(self, sources: Sources, text: str, place: str, numbers: _Numbers) -> Iterator[_Finding]:
+    def _unsupported_values(self, parts: list[tuple[str, Any]], sources: Sources) -> Iterator[_Finding]:
+        scales = frozenset(scale for _, leaf in parts if isinstance(leaf, str) for scale in declared_scales(leaf))
+        claims = [_claims(place, leaf, sources, scales) for place, leaf in parts]
+        if self._checks["arithmetic"]:
+            arithmetic = Arithmetic([claim for some in claims for claim in some], sources, scales | sources.scales)
+            for (_, leaf), some in zip(parts, claims, strict=True):
+                if isinstance(leaf, str):
+                    arithmetic.check_written(leaf, some)
+            arithmetic.check_others()
+        for (place, leaf), some in zip(parts, claims, strict=True):
+            text = leaf if isinstance(leaf, str) else ""
+            if text in CURRENCIES and not sources.has_currency(text):
+                yield _Finding("currency", place, text)
+            for claim in (claim for claim in some if claim.support is not Support.FULL):
+                kind = _CALCULATION if claim.is_miscalculated else "number"
+                yield _Finding(kind, place, claim.mention.text or str(leaf), text, claim.mention.start, claim.support)
+
+    def _unsupported_words(self, text: str, place: str, sources: Sources) -> Iterator[_Finding]:
         if self._checks["quotation"]:
-            for phrase, start in quotations(text):
-                if _is_phrase(phrase) and not sources.has_quotation(phrase):
-                    yield _Finding("quotation", place, phrase, text, start)
-        if self._checks["number"] and text in CURRENCIES and not sources.has_currency(text):
-            yield _Finding("currency", place, text)
-        elif self._checks["number"]:
-            sizes = sizes_apart(text)
-            for claim, is_count in _claims(text, sources):
-                is_supported = is_count or sources.states(claim, sizes)
-                amounts = numbers.add(claim, is_supported=is_supported)
-                if not is_supported:
-                    yield _Finding("number", place, claim.text, text, claim.start, amounts)
+            for phrase, start, support in unsupported_quotations(text, sources):
+                yield _Finding("quotation", place, phrase, text, start, support)
         if self._checks["name"]:
-            yield from (_Finding("name", place, one, text, start) for one, start in identifiers(text) if not sources.knows_like(one))
-            found = names(text, sources.has_name) if not sources.has_other_scripts else ()
-            yield from (_Finding("name", place, name.text, text, name.start) for name in found)
+            names = () if any(index.has_other_scripts for index in sources.indexes) else unknown_names(text, sources)
+            for name, start in (*unknown_identifiers(text, sources), *names):
+                yield _Finding("name", place, name, text, start, Support.DOUBTFUL)
 
     async def _wrong_slot(self, place: str, path: str | Callable[[VerifyInput], Any], output: Any, request: VerifyInput) -> list[_Finding]:
         stated = [leaf for where, leaf in leaves(output) if where == place or where.startswith((f"{place}.", f"{place}["))]
@@ -238,12 +205,25 @@ class GroundingVerifier(Verifier):
         wrong = await in_thread(_not_repeated, stated, given) if is_long(given) else _not_repeated(stated, given)
         return [_Finding(_MISPLACED, place, str(leaf)) for leaf in wrong]
 
+    def _abstain(self, found: list[_Finding]) -> VerificationResult:
+        named = listing(one.value for one in found[:MAX_EVIDENCE])
+        are_names = all(one.kind == "name" for one in found)
+        return VerificationResult.abstain(
+            f"names that are in no source: {named}" if are_names else f"the sources may not support: {named}",
+            hint=f"{UNKNOWN_NAMES if are_names else DOUBTFUL} {named}.",
+            verifier=self.name,
+            evidence=_evidence(found),
+        )
+
     def _reject(self, found: list[_Finding]) -> VerificationResult:
-        named = listing(map(str, found[:MAX_EVIDENCE]))
+        wrong = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind == _CALCULATION)
+        missing = listing(str(one) for one in found[:MAX_EVIDENCE] if one.kind != _CALCULATION)
+        hints = [f"{heading} {named}." for heading, named in ((MISCALCULATED, wrong), (UNSUPPORTED, missing)) if named]
+        reasons = [f"{heading}: {named}" for heading, named in (("miscalculated", wrong), ("not in the sources", missing)) if named]
         return VerificationResult.fail(
             ErrorType.HALLUCINATION,
-            hint=f"{CORRECTION_HINTS[ErrorType.HALLUCINATION]} {UNSUPPORTED} {named}.",
-            reasoning=f"not in the sources: {named}",
+            hint=" ".join((CORRECTION_HINTS[ErrorType.HALLUCINATION], *hints)),
+            reasoning="; ".join(reasons),
             verifier=self.name,
             evidence=_evidence(found),
         )
@@ -258,15 +238,28 @@ _OWN_PART = re.compile(
     r"|(?<![^\W_])(?P<word>[^\W\d_]{1,30}) #?(?P<part>\d{1,3})(?![^\W_]|[.,]\d)",
     re.MULTILINE,
 )
-_OUT_OF = re.compile(r"\d\.\d\d?\** ?(?:/|out of) ?\Z")
+_OUT_OF = re.compile(r"(?:\d\.\d\d?\** ?(?:/|out of)|\d[ -]stars? out of) ?\Z")
+_PRECISION = re.compile(r"[ -](?:decimal|significant|d\.p\.|nachkomma|décimale)", re.IGNORECASE)
 _RATING_SCALES = frozenset(map(Decimal, (5, 10)))
 _ITEM = re.compile(r"^[ \t]*(?:[-*•]|\d{1,3}[.)])[ \t]", re.MULTILINE)
 
 
-def _claims(text: str, sources: Sources) -> Iterator[tuple[Mention, bool]]:
-    """Yield each value of a text, and whether it is a count that needs no source.
+def _claims(place: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
+    """Return the values of one leaf of an output, with their support in the sources."""
+    if isinstance(leaf, str):
+        return list(_claims_in_text(leaf, sources, scales))
+    if isinstance(leaf, dt.date):
+        return [Claim(Mention("", 0), sources.day_support((leaf.year, leaf.month, leaf.day)))]
+    if is_number(leaf):
+        number = number_in_data(place, leaf)
+        return [Claim(number, Support.FULL if leaf in (0, 1) else sources.support(number, scales))]
+    return [Claim(Mention("", 0), Support.NONE)] if isinstance(leaf, (float, Decimal)) else []
 
-    Numbers that label the text's own parts (1., "Step 3", [1]) or name the scale of a rating (4.5 out of 5) are left out.
+
+def _claims_in_text(text: str, sources: Sources, scales: Set[Decimal]) -> Iterator[Claim]:
+    """Yield the values of a text. Counts of its own items or of a source's list need no source.
+
+    Nor do numbers that label its parts (1., "Step 3", [1]), or name the scale of a rating (4.5 out of 5) or a number of decimals.
     """
     own, expected = set(), {"": 1}
     for start, found in ((start, found) for start, piece in pieces(text) for found in _OWN_PART.finditer(piece)):
@@ -280,12 +273,13 @@ def _claims(text: str, sources: Sources) -> Iterator[tuple[Mention, bool]]:
     decimal_mark = decimal_mark_of(text)
     for claim in mentions(text, decimal_mark=decimal_mark if decimal_mark == sources.decimal_mark else ""):
         number = next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
-        if claim.start in own and number is not None and not claim.in_words:
-            continue
-        if claim.values & _RATING_SCALES and not claim.in_words and _OUT_OF.search(text, max(0, claim.start - 16), claim.start):
+        is_label = claim.start in own and number is not None and not claim.in_words
+        if is_label or (claim.values & _RATING_SCALES and _OUT_OF.search(claim.before)) or _PRECISION.match(claim.after):
+            yield Claim(claim, Support.FULL, is_label=True)
             continue
         is_small = number is not None and claim.in_words and number <= _WORD_VALUE_MIN
-        yield claim, is_small or number in (0, 1, items) or (number is not None and sources.has_length(number))
+        is_count = number in (0, 1, items) or (number is not None and sources.has_length(number)) or claim.text in ("1.0", "1:1")
+        yield Claim(claim, Support.FULL if is_small or is_count else sources.support(claim, scales))
 
 
 def _kept(given: Given) -> Given:
@@ -311,16 +305,6 @@ def _scale(request: VerifyInput) -> Iterable[int]:
 def _digest(given: Iterable[Any]) -> str:
     # Sorted, as sets have another order in each process.
     return digest("\n".join(sorted(repr(leaf) for one in given for _, leaf in leaves(one, keys=True))).encode()).hex()
-
-
-def _is_phrase(text: str) -> bool:
-    return len(text.split()) >= _QUOTATION_WORDS_MIN or len(_UNSPACED.findall(text)) >= _QUOTATION_CHARS_MIN
-
-
-def _is_known(leaf: Any, sources: Sources) -> bool:
-    if isinstance(leaf, dt.date):
-        return sources.has_day(leaf)
-    return not isinstance(leaf, (int, float, Decimal)) or leaf in (0, 1) or sources.has_number(leaf)
 
 
 @for_any_size

@@ -16,7 +16,7 @@ from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput
-from agentraft_ray.verifier._mentions import identifiers, mentions, names, quotations
+from agentraft_ray.verifier._mentions import mentions
 
 SOURCE = (
     "On 2024-05-01 Acme Corp. of New York sold 1,200 units (45% more), worth $2.5 million, to Jane Mary Smith. "
@@ -321,11 +321,9 @@ def test_a_number_is_the_same_however_it_is_written(value, one, other):
 
 @given(st.text(max_size=300))
 @settings(max_examples=80, deadline=None)
-def test_extraction_takes_any_text(text):
-    for name in names(text, lambda name: False):
-        assert text[name.start :].startswith(name.text)
-    for extract in (mentions, quotations, identifiers):
-        list(extract(text))
+def test_any_text_is_grounded_in_itself(text):
+    verdict = asyncio.run(judge(f"Text: {text}", f"Text: {text}", arithmetic=False))
+    assert verdict.passed, verdict.evidence
 
 
 def test_sources_are_read_in_time_that_grows_with_their_length() -> None:

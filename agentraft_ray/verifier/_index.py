@@ -1,0 +1,340 @@
+"""Indexes a source once, and keeps the most recently used indexes of the process by the digest of their content."""
+
+from __future__ import annotations
+
+import re
+import threading
+import unicodedata
+from bisect import bisect_left, bisect_right
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from functools import cached_property
+from itertools import accumulate, pairwise
+from typing import Any
+
+from agentraft_ray._identity import digest
+from agentraft_ray.verifier._content import leaves, normalised, pieces, structured
+from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, declared_scales, exact, is_halved, mentions, readable
+from agentraft_ray.verifier._vocabulary import PERCENT, vocabulary
+
+__all__ = ["SHARE", "Index", "indexes_of", "is_number", "number_in_data", "words_of"]
+
+SHARE = frozenset(("share",))
+"""The unit of a fraction of one."""
+
+_MAX_CACHED_CHARS = 2_000_000
+_ENTRY_CHARS = 500  # the fixed cost of an index
+_OWN_INDEX_CHARS = 1_000  # a longer text has its own index, which is reused when the data around it changes
+_MAX_NEAR = 64
+_MIN_PHONE_DIGITS = 7
+
+# Words that state an amount without a number.
+_IMPLIED = {
+    word: Mention(word, 0, frozenset((Decimal(value),)), units=frozenset(unit.split()), in_words=True)
+    for (value, unit), words in {
+        ("0.5", "share"): "half halb halbe halben halbes hälfte demi moitié medio media mitad mezzo mezza metà",
+        ("0.25", "share"): "quarter viertel quart cuarto quarto",
+        ("0.2", "share"): "fifth fünftel cinquième quinto",
+        ("0.333", "share"): "third drittel tiers tercio terzo",
+        ("2", ""): "twice both couple",
+        ("12", ""): "dozen dutzend douzaine docena",
+        ("2", "duration-week"): "fortnight",
+    }.items()
+    for word in words.split()
+}
+_ONE_OF = re.compile(r"\b(?:an?|une?|una|eine?[nms]?|last|next|past) ([^\W\d_]{3,8})\b")  # "a year"
+_WORD = re.compile(r"[^\W_]+")
+_ACCENTS = re.compile("[\u0300-\u036f]")
+_GLUED = re.compile(r"(?<=[A-Za-z][a-z]{2})(?=\d{1,4}\b)|(?<=[a-z]\d\d,)(?=(?:19|20)\d\d\b)")  # "December31,2018", as PDF files give it
+_WORDS_BEFORE = re.compile(r"(?<![^\W\d_])(?:([^\W\d_])[^\W\d_]{1,40} )?([^\W\d_])([^\W\d_]{1,40}) (\d{1,4})(?![\w.,])")
+_CAPITALISED = re.compile(r"(?<![^\W_])([^\W\d_a-z][^\W_]*)(?=( [^\W\d_a-z])?)")
+
+
+def words_of(text: str) -> list[str]:
+    """Return the runs of letters and digits in a text, in lower case and without accents."""
+    return [word for _, piece in pieces(text) for word in _WORD.findall(_unaccented(piece).casefold())]
+
+
+def _unaccented(text: str) -> str:
+    return text if text.isascii() else unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text)))
+
+
+def is_number(leaf: Any) -> bool:
+    """Return whether a leaf of data is a finite number."""
+    return isinstance(leaf, (int, float, Decimal)) and not isinstance(leaf, bool) and exact(leaf).is_finite()
+
+
+def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
+    """Return a number in data as a mention without text, whose context is its key."""
+    return Mention("", 0, frozenset((exact(leaf),)), units=ANY_UNIT, context=place, span=(len(place), len(place)))
+
+
+class Index:
+    """The values and words of one source. Each table is built when it is first needed, and never changes.
+
+    Attributes:
+        chars: The size of the source. A number counts as one character.
+    """
+
+    def __init__(self, items: Sequence[tuple[str, Any]]) -> None:
+        self._items = items
+        self.chars = sum(len(leaf) if isinstance(leaf, str) else 1 for _, leaf in items)
+
+    @cached_property
+    def _leaves(self) -> list[tuple[str, Any]]:
+        return list(_expanded(self._items))
+
+    @cached_property
+    def _texts(self) -> list[str]:
+        return [readable(text) for text in dict.fromkeys(leaf for _, leaf in self._leaves if isinstance(leaf, str))]
+
+    @cached_property
+    def text(self) -> str:
+        """All texts of the source, one per line."""
+        return "\n".join(self._texts)
+
+    @cached_property
+    def lengths(self) -> frozenset[int]:
+        """The lengths of the lists in the source."""
+        lengths = {place[: item.start()]: int(item[1]) + 1 for place, _ in self._leaves for item in re.finditer(r"\[(\d+)\]", place)}
+        return frozenset((*lengths.values(), *(text.count("\n- ") + 1 for text in self._texts if text.startswith("- "))))
+
+    @cached_property
+    def totals(self) -> frozenset[Decimal]:
+        """The absolute sum of each numeric column of a list."""
+        columns: dict[str, Decimal] = {}
+        for place, leaf in self._leaves:
+            if "[" in place and is_number(leaf):
+                column = re.sub(r"\[\d+\](?=[^\[]*\Z)", "[]", place)
+                columns[column] = columns.get(column, Decimal(0)) + exact(leaf)
+        return frozenset(map(abs, columns.values()))
+
+    @cached_property
+    def mentions(self) -> list[Mention]:
+        """The values in the source. Each text is read in its own language: an English task may come with a German invoice."""
+        found = [one for text in self._texts for one in mentions(_GLUED.sub(" ", text), decimal_mark=decimal_mark_of(text))]
+        return found + [number_in_data(place, leaf) for place, leaf in self._leaves if is_number(leaf)]
+
+    @cached_property
+    def amounts(self) -> dict[Decimal, list[Mention]]:
+        """The mentions of each number."""
+        found: dict[Decimal, dict[Any, Mention]] = {}
+        implied = [_IMPLIED[word] for word in _IMPLIED.keys() & set(_WORD.findall(self.folded))]
+        units = {word: vocabulary().units.get(word, frozenset()) for word in set(_ONE_OF.findall(self.folded)) - {"second"}}
+        durations = (word for word in units if any(unit.startswith("duration-") for unit in units[word]))
+        implied += [Mention(word, 0, frozenset((Decimal(1),)), units=units[word], in_words=True) for word in durations]
+        for value, one in (pair for mention in (*self.mentions, *implied) for pair in _numbers_of(mention)):
+            found.setdefault(value, {}).setdefault((one.units, one.size, one.is_accounting, one.after[:16]), one)
+        return {value: list(distinct.values()) for value, distinct in found.items()}
+
+    @cached_property
+    def _in_order(self) -> list[Decimal]:
+        return sorted(self.amounts)
+
+    def between(self, low: Decimal, high: Decimal) -> Iterator[tuple[Decimal, Mention]]:
+        """Yield the numbers from `low` to `high` with their mentions."""
+        near = [low] if low == high else self._in_order[bisect_left(self._in_order, low) : bisect_right(self._in_order, high)][:_MAX_NEAR]
+        return ((value, one) for value in near for one in self.amounts.get(value, ()))
+
+    @cached_property
+    def by_unit(self) -> dict[frozenset[str], frozenset[Decimal]]:
+        """The absolute values of the numbers with each unit."""
+        found: dict[frozenset[str], set[Decimal]] = {}
+        for value, stated in self.amounts.items():
+            for one in stated:
+                found.setdefault(one.units, set()).add(abs(value))
+        return {units: frozenset(values) for units, values in found.items()}
+
+    @cached_property
+    def neighbours(self) -> dict[Decimal, set[Decimal]]:
+        """For the absolute value of each number, the numbers right before and after it, such as last year's in a table."""
+        found: dict[Decimal, set[Decimal]] = {}
+        values = (abs(max(one.values)) for one in self.mentions if one.written and not one.is_year and PERCENT not in one.units)
+        for first, second in pairwise(values):
+            found.setdefault(first, set()).add(second)
+            found.setdefault(second, set()).add(first)
+        return found
+
+    @cached_property
+    def written(self) -> frozenset[Decimal]:
+        """The numbers that have a size word, without that word."""
+        return frozenset(value for one in self.mentions if one.size > 1 for value in one.written)
+
+    @cached_property
+    def wholes(self) -> frozenset[Decimal]:
+        """The numbers that are not part of a date or a code."""
+        stated = {value for one in self.mentions for value in one.values | one.fields}
+        return frozenset(stated | {value / 100 for one in self.mentions if PERCENT in one.units for value in one.values})
+
+    @cached_property
+    def scales(self) -> frozenset[Decimal]:
+        """The scales that the source declares for numbers without a size word."""
+        return declared_scales(self.text)
+
+    @cached_property
+    def stated_days(self) -> frozenset[Day]:
+        """The dates as they are written."""
+        return frozenset(day for one in self.mentions for day in one.days)
+
+    @cached_property
+    def days(self) -> frozenset[Day]:
+        """The dates, also without their year, without their day of the month, and as a month alone."""
+        parts = (((None, month, day), (year, month, None)) for year, month, day in self.stated_days)
+        return self.stated_days.union(*parts)
+
+    @cached_property
+    def minutes(self) -> frozenset[int]:
+        """The times of day, in minutes."""
+        found = {one.minute: one.text for one in self.mentions if one.minute is not None}
+        if any(is_halved(text) for text in found.values()):  # "from 6:30 pm, dinner 7:15"
+            found.update({minute + 720: "" for minute, text in found.items() if minute < 720 and text[-1:].isdecimal()})
+        minutes = vocabulary().minutes
+        return frozenset((*found, *(minutes[word] for word in minutes.keys() & self.places.keys())))
+
+    @cached_property
+    def codes(self) -> frozenset[str]:
+        """The codes and their parts, and the codes that people make of words before a number: "R12" of "room 12"."""
+        codes = set()
+        for one in self.mentions:
+            if one.code:
+                codes.update((one.code, one.code.removeprefix("V"), one.code[-4:], *one.code.split(), *re.split(r"[/.]", one.text.upper())))
+            codes.update(str(value) for value in one.written if not one.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS)
+        for found in (one for _, piece in pieces(self.text) for one in _WORDS_BEFORE.finditer(piece)):
+            first, second, rest, number = found.groups()
+            codes.update(f"{letters}{number}".upper() for letters in (second, second + rest, (first or "") + second))
+        return frozenset(codes)
+
+    @cached_property
+    def code_shapes(self) -> frozenset[str]:
+        """The codes with each letter replaced by "A" and each number by "0"."""
+        return frozenset(re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", one.code)) for one in self.mentions)
+
+    @cached_property
+    def folded(self) -> str:
+        """The text in lower case, with single spaces."""
+        return f" {normalised(self.text)} "
+
+    @cached_property
+    def words(self) -> list[str]:
+        """The words of the text, as `words_of` returns them."""
+        return words_of(self.text)
+
+    @cached_property
+    def places(self) -> dict[str, list[int]]:
+        """The positions of each word in `words`."""
+        places: dict[str, list[int]] = {}
+        for position, word in enumerate(self.words):
+            places.setdefault(word, []).append(position)
+        return places
+
+    @cached_property
+    def _joined(self) -> tuple[str, list[int]]:
+        return "".join(self.words), [0, *accumulate(map(len, self.words))]
+
+    def find(self, letters: str, first_word: int = 0) -> Iterator[tuple[int, int]]:
+        """Yield the ranges of `words` that spell `letters`, however spaces and punctuation divide them."""
+        text, starts = self._joined
+        at = text.find(letters, starts[first_word]) if letters else -1
+        while at >= 0:
+            first, last = bisect_right(starts, at) - 1, bisect_right(starts, at + len(letters)) - 1
+            if (starts[first] == at or _is_unspaced(letters[0])) and (starts[last] == at + len(letters) or _is_unspaced(letters[-1])):
+                yield first, last
+            at = text.find(letters, at + 1)
+
+    @cached_property
+    def capitalised(self) -> dict[str, set[bool]]:
+        """For each capitalised word, whether another capitalised word follows it, at each of its occurrences."""
+        found: dict[str, set[bool]] = {}
+        for word, follower in (pair for _, piece in pieces(self.text) for pair in _CAPITALISED.findall(_unaccented(piece))):
+            found.setdefault(word, set()).add(bool(follower))
+        return found
+
+    @cached_property
+    def identifiers(self) -> frozenset[str]:
+        """The words that may be names in program code."""
+        return frozenset(word for _, piece in pieces(self.text) for word in re.findall(r"[^\W\d]\w*", piece))
+
+    @cached_property
+    def has_other_scripts(self) -> bool:
+        """Whether the text has words in a script other than Latin."""
+        return not self.text.isascii() and re.search(r"[\u0370-\u1dff\u2e80-\ud7ff]{2}", self.text) is not None
+
+
+def _is_unspaced(char: str) -> bool:
+    """Return whether a letter has no capital: such scripts put no spaces between words, or join particles to them."""
+    return not char.isdigit() and char.upper() == char
+
+
+def _expanded(items: Sequence[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """Yield the leaves, with JSON text replaced by the leaves of its data."""
+    for place, leaf in items:
+        data = structured(leaf)
+        if data is leaf:
+            yield place, leaf
+        else:
+            yield from _expanded([(f"{place}/{inner}", value) for inner, value in leaves(data, keys=True)])
+
+
+def _numbers_of(one: Mention) -> Iterator[tuple[Decimal, Mention]]:
+    """Yield the numbers that a value states, each with a mention that has its unit."""
+    yield from ((value, one) for value in one.values | one.fields if value <= 0 or not one.is_accounting)
+    if PERCENT in one.units:
+        yield from ((value / 100, one._replace(units=SHARE)) for value in one.values)
+    if one.minute is not None and not one.written and (one.minute % 60 == 0 or "h" in one.text):
+        yield Decimal(one.minute // 60), Mention("", 0, units=frozenset(("duration-hour",)))
+        yield Decimal(one.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
+    parts = [str(year) for year, *_ in one.days if year is not None]
+    if one.code:  # "order 1187" of RE-2025-1187, "ends in 1332" of an account
+        parts += [*re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", one.text), *([one.code[-4:]] if len(one.code.lstrip("0")) > 4 else [])]
+    yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
+
+
+_PART = Mention("", 0, in_words=True)  # of a date or a code
+
+
+class _Cache:
+    """The most recently used indexes, up to a total size of their sources."""
+
+    def __init__(self, max_chars: int) -> None:
+        self._max_chars = max_chars
+        self._chars = 0
+        self._indexes: OrderedDict[bytes, Index] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def index(self, items: Sequence[tuple[str, Any]]) -> Index:
+        parts = (f"{place}\0{len(leaf)}\0{leaf}" if isinstance(leaf, str) else f"{place}\0\0{exact(leaf)}" for place, leaf in items)
+        key = digest("\0".join(parts).encode("utf-8", "surrogatepass"))
+        with self._lock:
+            if key in self._indexes:
+                self._indexes.move_to_end(key)
+                return self._indexes[key]
+            index = Index(items)
+            if index.chars + _ENTRY_CHARS <= self._max_chars:
+                self._indexes[key] = index
+                self._chars += index.chars + _ENTRY_CHARS
+            while self._chars > self._max_chars:
+                self._chars -= self._indexes.popitem(last=False)[1].chars + _ENTRY_CHARS
+            return index
+
+
+_CACHE = _Cache(_MAX_CACHED_CHARS)
+
+
+def indexes_of(source: Any) -> Iterator[Index]:
+    """Yield the indexes of a text or of data: one for each long text, and one for everything else."""
+    rest: list[tuple[str, Any]] = []
+    for place, leaf in leaves(source, keys=True):
+        value = leaf if isinstance(leaf, str) or is_number(leaf) else _text_of(leaf)
+        if isinstance(value, str) and len(value) > _OWN_INDEX_CHARS:
+            yield _CACHE.index([("", value)])
+            value = ""  # it still counts as an item of its list
+        rest.append((place, value))
+    if rest:
+        yield _CACHE.index(rest)
+
+
+def _text_of(leaf: Any) -> str:
+    if isinstance(leaf, (bytes, bytearray)):
+        return bytes(leaf).decode("utf-8", "replace")
+    return "" if leaf is None or isinstance(leaf, (bool, float)) else str(leaf)
