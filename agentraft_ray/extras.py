@@ -26,7 +26,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
     "judge": ("torch", "transformers", *_GROUNDING),
-    "train": ("accelerate", "numpy", "peft", "torch", "transformers"),
+    "train": ("accelerate", "numpy", "torch", "transformers", *_GROUNDING),
     "vllm": ("vllm",),
     "vllm-client": ("aiohttp",),
 }

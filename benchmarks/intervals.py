@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 import random
-from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
+from agentraft_ray.verifier.calibration._measurement import auroc
 from benchmarks.terminal import Interval, wilson
 
 __all__ = ["Rate", "auroc", "bootstrap", "grouped", "rate"]
@@ -56,10 +56,3 @@ def rate(cases: Iterable[tuple[str, bool]]) -> Rate:
         return Rate(0, 0, interval)
     clustered = bootstrap(lambda sample: sum(count for count, _ in sample) / sum(size for _, size in sample), counts)
     return Rate(hits, total, Interval(interval.estimate, min(interval.low, clustered.low), max(interval.high, clustered.high)))
-
-
-def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
-    """Return the probability that a wrong output scores higher than a right one. Ties count half; NaN without both kinds."""
-    ordered = sorted(right)
-    pairs = len(ordered) * len(wrong)
-    return sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong) / (2 * pairs) if pairs else math.nan

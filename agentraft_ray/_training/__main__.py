@@ -7,13 +7,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from agentraft_ray._training import calibrate
+from agentraft_ray._training import calibrate, train
 from agentraft_ray._training.cases import label_case, replay, review, show_cases, write_logged_cases
-from agentraft_ray._training.finetune import BASE, Settings, finetune
 from agentraft_ray._training.guard_replay import replay_chats
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.calibration import LabelledCase, read_cases
 
 __all__ = ["main"]
 
@@ -24,6 +22,7 @@ Examples:
   agentraft verifier logs --out cases.jsonl
   agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
   agentraft verifier calibrate cases.jsonl --verifier app:verifier --max-false-alarm-rate 0.1 --out calibration.json
+  agentraft verifier train cases.jsonl --out models/verifier
   agentraft verifier replay --chats chats.jsonl --guard app:guard
 """
 _SETTINGS = "Encrypted logs are read with the key of the settings (AGENTRAFT_ENCRYPTION_KEY); `agentraft config` shows them."
@@ -86,21 +85,7 @@ def _parser() -> argparse.ArgumentParser:
     verb = verbs.add_parser("calibrate", help="measure a verifier, and set a threshold for each step", parents=[stored], epilog=_SETTINGS)
     calibrate.add_arguments(verb)
 
-    verb = verbs.add_parser(
-        "train",
-        help="fine-tune a model on hundreds of labels, on a GPU",
-        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
-    )
-    verb.add_argument("cases", type=Path, nargs="+", help="files of cases (JSONL), as `logs` writes them")
-    verb.add_argument("--out", type=Path, required=True, help="the directory to write, for VLLMVerifier")
-    verb.add_argument("--model", default=BASE, help="an encoder or an instruct model: a directory, or the id of one on Hugging Face's hub")
-    verb.add_argument("--epochs", type=float, default=3.0, help="passes over the cases")
-    verb.add_argument("--rank", type=int, default=16, help="of the LoRA; 0 trains all weights")
-    verb.add_argument("--learning-rate", type=float, default=2e-4, help="the highest, after the warm-up")
-    verb.add_argument("--batch", type=int, default=8, help="cases in a step, on each GPU")
-    verb.add_argument("--max-prompt-tokens", type=int, default=2_048, help="the longest text that is read")
-    verb.add_argument("--trust-verifiers", action="store_true", help="count outputs that only a verifier has judged, too")
-    verb.set_defaults(run_command=_train)
+    train.add_arguments(verbs.add_parser("train", help="fine-tune a model for FaithfulnessVerifier on labelled outputs"))
     return top
 
 
@@ -111,22 +96,6 @@ def _replay(options: argparse.Namespace) -> int:
         replay(options)
         return 0
     raise InvalidConfig("replay requires either --verifier MODULE:NAME, or both --chats FILE and --guard MODULE:NAME.")
-
-
-def _train(asked: argparse.Namespace) -> None:
-    settings = Settings(asked.model, asked.epochs, asked.learning_rate, asked.batch, asked.rank, asked.max_prompt_tokens)
-    found = finetune(_labelled(asked), asked.out, settings)
-    print(f"recall {found.recall}, false alarms {found.false_alarms}, on requests that it was not trained on")
-    print(f'written to {asked.out}; use it with VLLMVerifier("{asked.out}")')
-
-
-def _labelled(asked: argparse.Namespace) -> list[LabelledCase]:
-    """The cases that people have labelled or decided about; all of them with --trust-verifiers."""
-    cases = [case for file in asked.cases for case in read_cases(file)]
-    trusted = [case for case in cases if asked.trust_verifiers or case.is_reviewed]
-    if len(trusted) < len(cases):
-        print(f"{len(cases) - len(trusted)} outputs that only a verifier has judged were left out; --trust-verifiers counts them, too")
-    return trusted
 
 
 if __name__ == "__main__":

@@ -1,174 +1,170 @@
-"""Fine-tuning a classifier on labelled cases, with transformers' own trainer; the result is a directory that `VLLMVerifier` serves.
-
-Any base works: an encoder, or an instruct model, which gets a head over the classes in place of its own.
-"""
+"""Fine-tunes an encoder to classify (evidence, sentence) pairs, with the Trainer of transformers."""
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from agentraft_ray._training.dataset import Example, Schedule
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.extras import require_extra
-from agentraft_ray.verifier._prompt import PASS, classifier_texts
-from agentraft_ray.verifier.calibration import LabelledCase
-from agentraft_ray.verifier.calibration._measurement import Proportion
 
 if TYPE_CHECKING:
-    import numpy as np
+    import torch
 
-__all__ = ["BASE", "Settings", "finetune"]
+__all__ = ["Settings", "finetune"]
 
-BASE = "answerdotai/ModernBERT-base"
-"""150M weights, Apache-2.0; reads 8,192 tokens."""
-
-_TEST_SHARE = 0.2  # of the requests
-_MEASURED = "measured.json"
+_LABELS = ("supported", "unsupported")
+_MAX_TOKENS = 512
+_BATCHES_SORTED_TOGETHER = 8
+_INITIAL_LOGIT_SCALE = 0.5  # NLI models are overconfident on real outputs
 
 
 class Settings(NamedTuple):
-    """How a model is trained. `rank` = of the LoRA, 0 trains all weights; `max_prompt_tokens` = the longest text that is read."""
+    """Hyperparameters. `layers` is the number of encoder layers that are trained, counted from the last."""
 
-    base: str = BASE
-    epochs: float = 3.0
-    learning_rate: float = 2e-4
-    batch: int = 8
-    rank: int = 16
-    max_prompt_tokens: int = 2_048
+    model: str = "cross-encoder/nli-MiniLM2-L6-H768"
+    epochs: int = 2
+    layers: int = 3
+    learning_rate: float = 1e-4
+    batch_size: int = 12
     seed: int = 0
 
 
-class Evaluation(NamedTuple):
-    """The quality of the model on requests that it was not trained on."""
+def finetune(schedule: Schedule, out: Path, settings: Settings) -> None:
+    """Train on all GPUs of this machine, or else on its CPU, and write the model and its tokenizer to `out`.
 
-    recall: Proportion
-    false_alarms: Proportion
-
-
-class _Example(NamedTuple):
-    text: str
-    label: str
-    group: str
-
-
-def finetune(cases: Sequence[LabelledCase], out: Path, settings: Settings) -> Evaluation:
-    """Train on four fifths of the requests, measure on the others, and write the model to `out`. Uses all GPUs of this machine; blocks.
-
-    Raises InvalidConfig for cases that lack right or wrong outputs, MissingExtra without the extra `train`.
+    Raises:
+        InvalidConfig: The base model cannot be loaded.
     """
-    require_extra("Training a verifier", "train")
     import torch  # noqa: PLC0415 - an extra
 
-    train, test = _halves(_examples(cases, settings.max_prompt_tokens), settings.seed)
-    for part in (train, test):
-        if len({example.label == PASS for example in part}) < 2:
-            raise InvalidConfig(f"{len(cases)} cases are too few, or all of one kind; label right and wrong outputs to ten requests")
     if (gpus := torch.cuda.device_count()) > 1:
-        from agentraft_ray.cluster._gpus import run_on_gpus  # noqa: PLC0415 - Ray Train, where there is more than one GPU
+        from agentraft_ray.cluster._gpus import run_on_gpus  # noqa: PLC0415 - imports Ray
 
-        run_on_gpus(lambda: _train(train, test, out.resolve(), settings), gpus)
+        # Ray Train changes the working directory.
+        folder, base = out.resolve(), Path(settings.model).resolve()
+        located = settings._replace(model=str(base)) if base.is_dir() else settings
+        run_on_gpus(lambda: _train(schedule, folder, located), gpus)
     else:
-        _train(train, test, out, settings)
-    found = json.loads((out / _MEASURED).read_text(encoding="utf-8"))
-    return Evaluation(Proportion(*found["recall"]), Proportion(*found["false_alarms"]))
+        _train(schedule, out, settings)
 
 
-def _examples(cases: Sequence[LabelledCase], max_prompt_tokens: int) -> list[_Example]:
-    """One text for each case. A wrong output that makes several is left out: it is unknown which part is wrong."""
-    found = []
-    for at, case in enumerate(cases):
-        texts = classifier_texts(case.request, max_prompt_tokens)
-        if case.is_right or len(texts) == 1:
-            found += [_Example(text, PASS if case.is_right else case.expected.value, case.group or f"\0{at}") for text in texts]
-    return found
-
-
-def _halves(examples: Sequence[_Example], seed: int) -> tuple[list[_Example], list[_Example]]:
-    groups = sorted({example.group for example in examples})
-    random.Random(seed).shuffle(groups)  # noqa: S311
-    test = set(groups[: max(1, round(len(groups) * _TEST_SHARE))])
-    return [one for one in examples if one.group not in test], [one for one in examples if one.group in test]
-
-
-def _train(train: Sequence[_Example], test: Sequence[_Example], out: Path, settings: Settings) -> None:
-    """In one process, or in one of several that Ray Train has started: the trainer sees that by itself."""
+def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
     import torch  # noqa: PLC0415 - an extra
     import transformers  # noqa: PLC0415
 
-    labels = [PASS, *sorted({example.label for example in (*train, *test)} - {PASS})]
-    tokenizer = transformers.AutoTokenizer.from_pretrained(settings.base)
-    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
-    model: Any = transformers.AutoModelForSequenceClassification.from_pretrained(
-        settings.base,
-        dtype=torch.float32,
-        id2label=dict(enumerate(labels)),
-        label2id={label: at for at, label in enumerate(labels)},
-        pad_token_id=tokenizer.pad_token_id,
+    transformers.set_seed(settings.seed)
+    tokenizer, model = _load(settings.model)
+    _freeze(model, settings.layers)
+
+    def collate(batches: list[list[Example]]) -> dict[str, Any]:
+        (batch,) = batches
+        evidence, sentences = zip(*(pair for example in batch for pair in example.pairs), strict=True)
+        limit = min(_MAX_TOKENS, tokenizer.model_max_length)
+        tokens = tokenizer(list(evidence), list(sentences), truncation=True, max_length=limit, padding=True, return_tensors="pt")
+        return {**tokens, "labels": torch.tensor([[len(example.pairs), example.is_unsupported] for example in batch])}
+
+    trainer = transformers.Trainer(
+        model=model,
+        args=_arguments(out, settings),
+        train_dataset=_batches(schedule.examples, settings.batch_size, random.Random(settings.seed)),  # noqa: S311
+        data_collator=collate,
+        compute_loss_func=lambda outputs, labels, **_: _loss(outputs.logits, labels, schedule.log_odds_shift),
     )
-    if settings.rank:
-        model = _with_adapter(model, settings.rank)
+    trainer.train()
+    if trainer.is_world_process_zero():
+        trainer.accelerator.unwrap_model(trainer.model).save_pretrained(out)
+        tokenizer.save_pretrained(out)
 
-    def encoded(examples: Sequence[_Example]) -> list[dict[str, Any]]:
-        tokens = tokenizer([one.text for one in examples], truncation=True, max_length=settings.max_prompt_tokens)["input_ids"]
-        return [{"input_ids": ids, "labels": labels.index(one.label)} for ids, one in zip(tokens, examples, strict=True)]
 
-    right = sum(example.label == PASS for example in train)
-    weights = torch.tensor([len(train) / right, *[len(train) / (len(train) - right)] * (len(labels) - 1)])
+def _arguments(out: Path, settings: Settings) -> Any:
+    import torch  # noqa: PLC0415 - an extra
+    import transformers  # noqa: PLC0415
 
-    def loss(outputs: Any, wanted: Any, num_items_in_batch: Any = None) -> Any:  # noqa: ARG001 - the trainer's port
-        """Right and wrong outputs count the same, however many there are."""
-        return torch.nn.functional.cross_entropy(outputs.logits, wanted, weights.to(outputs.logits))
-
-    options = transformers.TrainingArguments(
-        output_dir=str(out / "checkpoints"),
-        num_train_epochs=settings.epochs,
+    has_gpu = torch.cuda.is_available()
+    return transformers.TrainingArguments(
+        output_dir=str(out),
+        num_train_epochs=1,  # the schedule contains all epochs
+        per_device_train_batch_size=1,  # each item is a batch
         learning_rate=settings.learning_rate,
-        per_device_train_batch_size=settings.batch,
-        per_device_eval_batch_size=settings.batch,
         warmup_steps=0.1,
-        bf16=torch.cuda.is_available(),
-        dataloader_pin_memory=torch.cuda.is_available(),
+        logging_steps=0.1,
+        bf16=has_gpu and torch.cuda.is_bf16_supported(),
+        dataloader_pin_memory=has_gpu,
+        remove_unused_columns=False,
         save_strategy="no",
         report_to="none",
         seed=settings.seed,
     )
-    collate = transformers.DataCollatorWithPadding(tokenizer)
-    trainer = transformers.Trainer(model=model, args=options, train_dataset=encoded(train), data_collator=collate, compute_loss_func=loss)
-    trainer.train()
-    logits = trainer.predict(encoded(test)).predictions
-    if trainer.is_world_process_zero():
-        whole = trainer.accelerator.unwrap_model(trainer.model)
-        (whole.merge_and_unload() if settings.rank else whole).save_pretrained(out)
-        tokenizer.save_pretrained(out)
-        (out / _MEASURED).write_text(json.dumps(_measured(logits, test)) + "\n", encoding="utf-8")
 
 
-def _with_adapter(model: Any, rank: int) -> Any:
-    """LoRA on all linear layers of the base; the head is trained whole."""
-    import peft  # noqa: PLC0415 - an extra
-    import torch  # noqa: PLC0415
-
-    base = model.base_model_prefix
-    layers = [f"{base}.{name}" for name, one in model.base_model.named_modules() if isinstance(one, torch.nn.Linear)]
-    head = [name for name, one in model.named_children() if name != base and any(True for _ in one.parameters())]
-    return peft.get_peft_model(
-        model, peft.LoraConfig(task_type="SEQ_CLS", r=rank, lora_alpha=2 * rank, target_modules=layers, modules_to_save=head)
-    )
+def _batches(examples: Sequence[Example], size: int, rng: random.Random) -> list[list[Example]]:
+    """Return random batches of examples of similar length, which need little padding."""
+    shuffled, step = rng.sample(examples, len(examples)), size * _BATCHES_SORTED_TOGETHER
+    chunks = (sorted(shuffled[at : at + step], key=lambda example: len("".join(example.pairs[0]))) for at in range(0, len(shuffled), step))
+    return [chunk[at : at + size] for chunk in chunks for at in range(0, len(chunk), size)]
 
 
-def _measured(logits: np.ndarray, test: Sequence[_Example]) -> dict[str, tuple[int, int, int]]:
-    """How many of the wrong and of the right outputs are rejected at the default threshold, as (count, of, requests)."""
-    import numpy as np  # noqa: PLC0415
+def _loss(logits: torch.Tensor, labels: torch.Tensor, shift: float) -> torch.Tensor:
+    """Return the cross-entropy of a batch. Each row of `labels` holds an example's number of pairs and its label.
 
-    shares = np.exp(logits - logits.max(-1, keepdims=True))
-    rejected = shares[:, 0] / shares.sum(-1) < 0.5
-    is_right = np.array([one.label == PASS for one in test])
+    The odds of an example are the sum of the odds of its pairs, so one unsupported sentence explains a wrong output. Adding `shift`
+    here makes the saved model predict probabilities for the original data instead of the sample.
+    """
+    import torch  # noqa: PLC0415 - an extra
 
-    def share(chosen: np.ndarray) -> tuple[int, int, int]:
-        groups = {one.group for one, is_chosen in zip(test, chosen, strict=True) if is_chosen}
-        return int(rejected[chosen].sum()), int(chosen.sum()), len(groups)
+    log_odds = (logits[:, 1] - logits[:, 0]).float()
+    pooled = torch.stack([part.logsumexp(0) for part in log_odds.split(labels[:, 0].tolist())])
+    return torch.nn.functional.binary_cross_entropy_with_logits(pooled + shift, labels[:, 1].float())
 
-    return {"recall": share(~is_right), "false_alarms": share(is_right)}
+
+def _load(name: str) -> tuple[Any, Any]:
+    """Return the tokenizer and a classifier with our two labels. The head of an NLI model is converted, and others are replaced."""
+    import torch  # noqa: PLC0415 - an extra
+    import transformers  # noqa: PLC0415
+
+    classifier = transformers.AutoModelForSequenceClassification
+    labels = {"id2label": dict(enumerate(_LABELS)), "label2id": {label: at for at, label in enumerate(_LABELS)}}
+    try:
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+        known = [label.lower() for _, label in sorted(transformers.AutoConfig.from_pretrained(name).id2label.items())]
+        if "entailment" in known:
+            model = classifier.from_pretrained(name, dtype=torch.float32)
+            _convert_head(model, known.index("entailment"))
+            model.config.update(labels)
+        else:
+            model = classifier.from_pretrained(name, dtype=torch.float32, ignore_mismatched_sizes=True, **labels)
+    except (OSError, ValueError) as error:
+        reason = str(error).partition("\n")[0]
+        raise InvalidConfig(f"--model must be a folder or a Hugging Face id of an encoder, got {name!r}: {reason}") from error
+    if tokenizer.pad_token is None:
+        raise InvalidConfig(f"--model must be an encoder whose tokenizer has a padding token, got {name!r}.")
+    for module in model.modules():
+        if isinstance(module, torch.nn.Dropout):
+            module.p = 0.0  # dropout is slow on a CPU, and a short run needs none
+    return tokenizer, model
+
+
+def _convert_head(model: Any, entailment: int) -> None:
+    """Keep the entailment logit as "supported", and average the other logits as "unsupported"."""
+    import torch  # noqa: PLC0415 - an extra
+
+    head = [module for module in model.modules() if isinstance(module, torch.nn.Linear)][-1]
+    others = [at for at in range(head.out_features) if at != entailment]
+    for name, values in list(head.named_parameters()):
+        merged = torch.stack([values[entailment], values[others].mean(0)]).detach()
+        setattr(head, name, torch.nn.Parameter(_INITIAL_LOGIT_SCALE * merged))
+    head.out_features = model.num_labels = len(_LABELS)
+
+
+def _freeze(model: Any, trained_layers: int) -> None:
+    """Freeze the embeddings and all layers but the last `trained_layers`."""
+    import torch  # noqa: PLC0415 - an extra
+
+    layers = max((module for module in model.modules() if isinstance(module, torch.nn.ModuleList)), key=len)
+    layers[:-trained_layers].requires_grad_(False)
+    for name, parameter in model.base_model.named_parameters():
+        if "embeddings" in name:
+            parameter.requires_grad_(False)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from agentraft_ray import Verifier
 from agentraft_ray import verifier as verifiers
+from agentraft_ray._training.train import training_documents
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.environments import ROOT, VLLM, python_of
@@ -101,6 +102,9 @@ def _selected_rows(options: argparse.Namespace) -> list[Row]:
     if max_rows is not None and max_rows < 1:
         raise InvalidConfig(f"--max-rows must be at least 1, got {max_rows}.")
     rows = [row for row in load_rows(options.data) if matches(row, options.sets) and not matches(row, options.skip_sets)]
+    if seen := training_documents(Path(options.model)) if options.model else set():
+        print(paragraph(f"Leaving out {sum(row.group in seen for row in rows)} outputs of documents that the model was trained on."))
+        rows = [row for row in rows if row.group not in seen]
     parts = grouped((f"{row.set} {is_tuning(row.group)}", row) for row in rows if options.part != "tune" or is_tuning(row.group))
     if not parts:
         raise InvalidConfig("--sets, --skip-sets and --part must leave at least one row, got none.")

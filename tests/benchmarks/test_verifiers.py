@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray._training.dataset import read_outputs
 from agentraft_ray.verifier import VerdictKind
 from benchmarks.environments import VLLM
-from benchmarks.verifiers import command
+from benchmarks.verifiers import command, prepare
 from benchmarks.verifiers.load import load_of
 from benchmarks.verifiers.outputs import Verdict, is_tuning, spoil_calculation
 from benchmarks.verifiers.report import metrics, thresholds_of
@@ -48,6 +49,32 @@ def test_labelled_outputs_get_a_table_per_set_and_family(tmp_path: Path, capsys:
     (tmp_path / "bad.jsonl").write_text('{"id": "x"}')
     assert command.main(["--data", str(tmp_path)]) == 2
     assert "bad.jsonl, line 1" in capsys.readouterr().err
+
+
+def test_training_documents_are_never_reported(tmp_path: Path) -> None:
+    sources = {"QA": {"question": "Where?", "passages": "In Oslo."}, "Summary": "In Oslo.", "Data2txt": {"city": "Oslo"}}
+    tasks = [
+        {"source_id": f"{kind}{n}", "task_type": kind, "source_info": source, "prompt": "Be brief:\nIn Oslo."}
+        for kind, source in sources.items()
+        for n in range(4)
+    ]
+    response = {"response": "In Rome.", "labels": [{"start": 3, "end": 7}], "quality": "good"}
+    responses = [
+        response | {"id": f"{n}{split}", "source_id": task["source_id"], "split": split}
+        for n, task in enumerate(tasks)
+        for split in ("train", "test")
+    ]
+    for name, rows in (("source_info", tasks), ("response", responses)):
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    prepare.main(["ragtruth", str(tmp_path), str(tmp_path / "data" / "ragtruth.jsonl")])
+    prepare.main(["tuning", str(tmp_path / "data"), str(tmp_path / "tuning.jsonl")])
+    outputs = read_outputs(tmp_path / "tuning.jsonl")
+    assert {output.spans for output in outputs} == {((3, 7),)}
+
+    (tmp_path / "training.json").write_text(json.dumps({"trained_on": [output.document for output in outputs]}))
+    options = command._parser().parse_args(["--data", str(tmp_path / "data"), "--model", str(tmp_path), "--part", "all"])
+    reported = [task["source_id"] for task in tasks if not is_tuning(task["source_id"])]
+    assert sorted(row.group for row in command._selected_rows(options)) == sorted(reported)
 
 
 def test_thresholds_come_from_the_tuning_part() -> None:

@@ -1,67 +1,87 @@
-"""Fine-tuning: the result is a model that `VLLMVerifier` opens and transformers loads, and it has learned what was labelled."""
+"""``agentraft verifier train`` on tiny models with random weights."""
 
 from __future__ import annotations
 
+import asyncio
+import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, Task, VerifyInput
 from agentraft_ray._training.__main__ import main
-from agentraft_ray.verifier import LabelledCase, VLLMVerifier
-from agentraft_ray.verifier._prompt import classifier_texts
-from agentraft_ray.verifier.calibration._cases import write_cases
+from agentraft_ray._training.finetune import _freeze, _load
+from agentraft_ray.verifier._pair_classifier import LocalPairClassifier
+from agentraft_ray.verifier.vllm._settings import Scores
 
 pytestmark = pytest.mark.training
-WORDS = "request answer fine broken item number the is".split()
 
 
-@pytest.fixture(scope="module", params=["encoder", "instruct model"])
-def base(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A model of two small layers with random weights: it trains in seconds."""
+def tiny_model(folder: Path, labels: list[str]) -> Any:
     import tokenizers
     import torch
     import transformers
 
-    place = tmp_path_factory.mktemp("base")
-    vocabulary = {word: at for at, word in enumerate(["[UNK]", "[PAD]", ":", *map(str, range(100)), *WORDS])}
+    vocabulary = {word: at for at, word in enumerate("[PAD] [UNK] [CLS] Lamp Desk fine broken".split())}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="[UNK]"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="[UNK]", pad_token="[PAD]").save_pretrained(place)
+    words.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", "[CLS] $A $B", [("[CLS]", 2)])
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="[UNK]", pad_token="[PAD]").save_pretrained(folder)
     torch.manual_seed(0)
-    size = {"vocab_size": len(vocabulary), "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 64}
-    if request.param == "encoder":
-        transformers.BertModel(transformers.BertConfig(**size, max_position_embeddings=256)).save_pretrained(place)
-    else:
-        transformers.LlamaForCausalLM(transformers.LlamaConfig(**size, max_position_embeddings=256)).save_pretrained(place)
-    return place
+    size = {"vocab_size": len(vocabulary), "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
+    config = transformers.BertConfig(**size, initializer_range=0.2, id2label=dict(enumerate(labels)))
+    model = transformers.BertForSequenceClassification(config).eval()
+    model.save_pretrained(folder)
+    return model
 
 
-def test_a_small_model_learns_what_was_labelled_and_can_be_served(base: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    import torch
-    import transformers
-
-    def output(number: int) -> str:
-        return f"the item {number} is {'fine' if number % 2 else 'broken'}"
-
-    cases = [LabelledCase.of(output(number), "NONE" if number % 2 else "FORMAT", step_goal="the number") for number in range(80)]
-    write_cases(tmp_path / "cases.jsonl", cases)
-    words = ["--model", str(base), "--epochs", "12", "--learning-rate", "0.01", "--rank", "4", "--max-prompt-tokens", "256"]
-    assert main(["train", str(tmp_path / "cases.jsonl"), "--out", str(tmp_path / "judge"), *words]) == 0
-    assert "recall" in capsys.readouterr().out
-    verifier = VLLMVerifier(tmp_path / "judge")  # which looks at all files
-    assert verifier.name.startswith("vllm:judge@")
-    tokenizer = transformers.AutoTokenizer.from_pretrained(tmp_path / "judge")
-    model = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "judge").eval()
-    said = []
-    for number in range(80, 90):
-        (text,) = classifier_texts(VerifyInput(Task(""), Step("step", str, "the number"), output(number)), 256)
-        with torch.inference_mode():
-            said.append(model.config.id2label[int(model(**tokenizer(text, return_tensors="pt")).logits.argmax())])
-    assert said == ["FORMAT", "PASS"] * 5
+def write_outputs(path: Path, has_spans: bool) -> str:
+    """Write outputs that are wrong if they contain "broken". The sources have both words, so only a trained model can tell."""
+    with path.open("w") as file:
+        for at in range(60):
+            row = {"sources": f"Item {at}: Lamp Desk fine broken", "output": "Lamp fine. Desk fine.", "label": "supported"}
+            wrong = {"output": "Lamp fine. Desk broken.", "label": "unsupported", "spans": [[16, 22]] * has_spans}
+            print(json.dumps(row | wrong if at % 2 else row), file=file)
+    return str(path)
 
 
-def test_cases_that_are_all_right_teach_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    write_cases(tmp_path / "cases.jsonl", [LabelledCase.of(f"text {number}") for number in range(20)])
-    assert main(["train", str(tmp_path / "cases.jsonl"), "--out", str(tmp_path / "judge")]) == 2
-    assert "label right and wrong outputs" in capsys.readouterr().err
+@pytest.mark.parametrize(("has_spans", "labels"), [(True, ["contradiction", "entailment", "neutral"]), (False, ["relevance"])])
+def test_model_learns_which_sentence_is_wrong(
+    has_spans: bool, labels: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    tiny_model(tmp_path / "base", labels)
+    out = tmp_path / "model"
+    options = ["--model", str(tmp_path / "base"), "--epochs", "6", "--learning-rate", "0.005", "--out", str(out)]
+    assert main(["train", write_outputs(tmp_path / "outputs.jsonl", has_spans), *options]) == 0
+    report = capsys.readouterr().out
+    assert "of 12 documents" in report
+    assert "with the model: AUROC 1.00" in report
+    assert len(json.loads((out / "training.json").read_text())["trained_on"]) == 48
+
+    classifier = LocalPairClassifier(out)
+    pairs = [("sources: Item 99: Lamp Desk fine broken", sentence) for sentence in ("Lamp fine.", "Desk broken.")]
+    scores = asyncio.run(classifier.classify(pairs, 600))
+    assert isinstance(scores, Scores)
+    assert classifier.labels == ("supported", "unsupported")
+    assert [round(row[1]) for row in scores.probabilities] == [0, 1]
+
+
+def test_nli_head_is_kept(tmp_path: Path) -> None:
+    base = tiny_model(tmp_path, ["CONTRADICTION", "ENTAILMENT", "NEUTRAL"])
+    tokenizer, model = _load(str(tmp_path))
+    tokens = tokenizer("Lamp fine", "Desk broken", return_tensors="pt")
+    contradiction, entailment, neutral = base(**tokens).logits[0].tolist()
+    assert model(**tokens).logits[0].tolist() == pytest.approx([entailment / 2, (contradiction + neutral) / 4], abs=1e-5)
+
+
+def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
+    model = tiny_model(tmp_path, ["a", "b"])
+    _freeze(model, 1)
+    frozen = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
+    assert frozen == {name for name, _ in model.named_parameters() if "embeddings" in name or "layer.0." in name}
+
+
+def test_invalid_base_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    outputs = write_outputs(tmp_path / "outputs.jsonl", True)
+    assert main(["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]) == 2
+    assert "--model must be a folder or a Hugging Face id" in capsys.readouterr().err

@@ -107,7 +107,6 @@ LAZY = {
     "numpy",
     "openai",
     "opentelemetry",
-    "peft",
     "pint",
     "referencing",
     "simplemma",

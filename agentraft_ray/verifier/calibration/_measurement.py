@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import pkgutil
-from collections.abc import Callable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 from agentraft_ray.errors import InvalidConfig
@@ -13,7 +14,7 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["Proportion", "verdicts_about", "verifier_at"]
+__all__ = ["Proportion", "auroc", "verdicts_about", "verifier_at"]
 
 _Z = 1.959963984540054  # 95%, two-sided
 
@@ -64,6 +65,13 @@ class Proportion:
         return f"{self.count}/{self.of} = {self.rate:.1%} ({100 * self.low:.1f} to {100 * self.high:.1f})"
 
     __repr__ = __str__
+
+
+def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
+    """Return the probability that a wrong output scores higher than a right one. Ties count half; NaN without both kinds."""
+    ordered = sorted(right)
+    pairs = len(ordered) * len(wrong)
+    return sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong) / (2 * pairs) if pairs else math.nan
 
 
 async def verdicts_about(
