@@ -81,7 +81,9 @@ def _create_models(program: str, environment: dict[str, str], folder: Path) -> N
     for name, template in _TEMPLATES.items():
         source, options = ("tiny", []) if _manifest("tiny").exists() else (folder / "model", ["--quantize", "q8_0"])
         (folder / "Modelfile").write_text(f'FROM {source}\nTEMPLATE """{template}"""\nPARAMETER num_thread 1\n')
-        subprocess.run([program, "create", name, *options], cwd=folder, env=environment, check=True, timeout=STARTUP_TIMEOUT_S)
+        command = [program, "create", name, *options]
+        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, check=False, timeout=STARTUP_TIMEOUT_S)
+        assert done.returncode == 0, done.stderr[-500:]
 
 
 @pytest.fixture(scope="session")

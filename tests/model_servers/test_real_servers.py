@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from agentraft_ray import LLMVerifier, Step, Task, VerificationResult, VerifyInput
-from agentraft_ray._providers import Completion, complete
+from agentraft_ray._providers import Completion, StopReason, complete
 from agentraft_ray._providers.connections import connections_here
 from agentraft_ray._providers.models import Mechanism, ModelTraits
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
+from agentraft_ray.verifier._parse import ParseFailure
 from agentraft_ray.verifier._prompt import SYSTEM, question, user_prompt
 
 CONTEXT_TOKENS = 1024
@@ -112,8 +114,16 @@ async def test_llama_cpp_shared_context_is_recovered_from(llama_cpp: str) -> Non
     assert await round_of_two() <= set(READ_WHOLE_PROMPT)
 
 
-async def test_llama_cpp_json_mode_never_passes_prose(llama_cpp: str) -> None:
-    verifier = judge(llama_cpp)
+async def test_llama_cpp_json_mode_does_not_constrain_the_reply(llama_cpp: str) -> None:
+    verifier = judge(llama_cpp, max_tokens=40)
     connections_here().traits[verifier._config.endpoint] = ModelTraits(Mechanism.JSON, ran_out_thinking=True, template_options=True)
-    verdict = await verifier.verify(request(ENGLISH))
-    assert kind_of(verdict) in (FaultKind.TRUNCATED, FaultKind.MALFORMED)
+    reply = await complete(verifier._config, "Answer briefly.", "What is the capital of France?", TIMEOUT_S)
+    assert isinstance(reply, Completion), reply
+    assert isinstance(verifier._read(replace(reply, stop=StopReason.COMPLETE)), ParseFailure)
+    assert "{" not in reply.text
+
+
+@pytest.mark.parametrize("server", ["ollama", "llama_cpp"])
+async def test_schema_gives_a_complete_verdict(ollama: str, llama_cpp: str, server: str) -> None:
+    verdict = await judge(ollama if server == "ollama" else llama_cpp, max_tokens=150).verify(request(OUTPUT))
+    assert kind_of(verdict) is None
