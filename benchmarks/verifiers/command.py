@@ -7,14 +7,14 @@ import asyncio
 import importlib.util
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
 from agentraft_ray import Verifier
-from agentraft_ray import verifier as verifiers
 from agentraft_ray._training.train import training_documents
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.environments import ROOT, VLLM, python_of
 from benchmarks.figures_file import write_figures
@@ -32,7 +32,11 @@ _PROVIDERS = ("openai", "anthropic", "bedrock", "gemini")
 _IN_FLIGHT = (1, 16, 256)
 _PAIRS, _QUICK_PAIRS = (40, 120), (4, 4)  # with a wrong value; with a wrong statement: those that no judge was made with
 _QUICK_ROWS = 20
-_BUILT_IN = ("rules", "grounding", "faithfulness")
+_BUILT_IN: dict[str, Callable[[], Verifier]] = {
+    "rules": RulesVerifier,
+    "grounding": GroundingVerifier,
+    "faithfulness": FaithfulnessVerifier,
+}
 _LEGEND = (
     "All figures are percentages, with 95% intervals over source documents. Stopped is any verdict but PASS. 'At 10%' is the share "
     "stopped after calibrating each set for 10% false alarms; 'ungrouped' does so as if outputs about one document were independent. "
@@ -73,10 +77,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _verifiers(options: argparse.Namespace) -> dict[str, Verifier]:
     """Return the selected verifiers by column name."""
-    classes = {name: getattr(verifiers, f"{name.title()}Verifier", None) for name in _BUILT_IN}
-    selected = {name: create() for name, create in classes.items() if create and name in options.only}
+    selected = {name: create() for name, create in _BUILT_IN.items() if name in options.only}
     if options.model:
-        selected["with model"] = verifier_at("agentraft_ray.verifier:FaithfulnessVerifier").__class__(model=options.model)
+        selected["with model"] = FaithfulnessVerifier(model=options.model)
     for verifier in map(verifier_at, options.verifier):
         selected[verifier.name if verifier.name not in selected else f"{verifier.name} {len(selected) + 1}"] = verifier
     if not selected:
@@ -176,7 +179,12 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--skip-sets", nargs="+", default=[], metavar="GLOB", help="leave out these sets")
     parser.add_argument("--max-rows", type=int, metavar="N", help="use at most N rows of each part of each set")
     parser.add_argument(
-        "--only", nargs="*", choices=_BUILT_IN, default=_BUILT_IN, metavar="NAME", help=f"run only some, or none, of {', '.join(_BUILT_IN)}"
+        "--only",
+        nargs="*",
+        choices=_BUILT_IN,
+        default=list(_BUILT_IN),
+        metavar="NAME",
+        help=f"run only some, or none, of {', '.join(_BUILT_IN)}",
     )
     parser.add_argument("--quick", action="store_true", help="a few documents, and half a second of each load")
     parser.add_argument("--in-flight", nargs="+", type=int, default=_IN_FLIGHT, metavar="N", help="verdicts at a time (default 1 16 256)")

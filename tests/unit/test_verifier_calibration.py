@@ -90,7 +90,7 @@ def verify(verifier: Verifier, output: Any, step: str = "step") -> VerificationR
 )
 def test_intervals_are_wilsons(count: int, of: int, low: float, high: float) -> None:
     found = Proportion(count, of)
-    assert (found.low, found.high) == (pytest.approx(low, abs=1e-6), pytest.approx(high, abs=1e-6))
+    assert (found.low, found.high) == pytest.approx((low, high), abs=1e-6)
 
 
 @given(st.integers(0, 400), st.integers(1, 400), st.none() | st.integers(1, 400))
