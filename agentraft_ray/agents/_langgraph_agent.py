@@ -21,12 +21,11 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphRecursionError
 from langgraph.graph import StateGraph
 from langgraph.graph.state import CompiledStateGraph
-from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
-from agentraft_ray.agents._langgraph_graphs import graphs_within, is_prebuilt_agent, unsupported_feature
+from agentraft_ray.agents._langgraph_graphs import graphs_within, is_prebuilt_agent, tools_of, unsupported_feature
 from agentraft_ray.agents._langgraph_hooks import install_hooks
 from agentraft_ray.agents._langgraph_interrupts import NegativeAnswer
 from agentraft_ray.agents._langgraph_run import Frame, GraphRun, setting
@@ -90,7 +89,7 @@ def langgraph(
     """
     _check_graph(graph)
     _check_options(graph, messages, prompt, output, on_outage)
-    _check_tool_names(graph, effects, repeatable, guard)
+    known_tools = _checked_tool_names(graph, effects, repeatable, guard)
     install_hooks()
     if isinstance(context, dict) and _has_context_class(graph):
         context = graph.context_schema(**context)
@@ -102,6 +101,7 @@ def langgraph(
         agent = AgentRun(
             ctx, graph.get_name(), state=None if context is None else state, effects=effects, repeatable=repeatable, guard=guard
         )
+        agent.note_tools(known_tools)
         graph_run = GraphRun(agent, await _hints(agent), agent.effects, on_outage, is_serial=state.is_mutable)
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
@@ -221,12 +221,13 @@ def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object,
         raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
 
 
-def _check_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None) -> None:
-    nodes = [node.bound for one in graphs_within(graph) for node in one.nodes.values()]
-    tools = {name: tool for node in nodes if isinstance(node, ToolNode) for name, tool in node.tools_by_name.items()}
+def _checked_tool_names(graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None) -> set[str]:
+    """Return the names that cannot be misspelled. Calls add none, because a replay skips the calls of finished nodes."""
+    tools = {name: tool for one in graphs_within(graph) for name, tool in tools_of(one).items()}
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
     check_tool_names(effects, repeatable, tools if is_complete else None)
     check_guard(guard, tools, is_complete=is_complete)
+    return {*tools, *(() if guard is None else filter(guard.has_function, guard.effects))}
 
 
 def _may_run_other_tools(tool: Any) -> bool:

@@ -34,10 +34,11 @@ from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph_interrupts import ask, with_interrupts
 from agentraft_ray.agents._langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
+from agentraft_ray.agents._langgraph_tools import schema_of
 from agentraft_ray.agents._langgraph_values import Containers, fingerprint, with_ids, with_stable_ids
 from agentraft_ray.agents.agent_run import label
 
-__all__ = ["graphs_within", "is_prebuilt_agent", "start_graph", "unsupported_feature"]
+__all__ = ["graphs_within", "is_prebuilt_agent", "start_graph", "tools_of", "unsupported_feature"]
 
 _INVOCATION = "__agentraft_invocation"
 _PURE_ROUTERS = ("langchain.agents.factory", "langgraph.prebuilt.")
@@ -72,6 +73,17 @@ def graphs_within(graph: Pregel[Any, Any, Any, Any]) -> Iterator[Pregel[Any, Any
     for node in graph.nodes.values():
         if isinstance(node.bound, Pregel):
             yield from graphs_within(node.bound)
+
+
+def tools_of(graph: Pregel[Any, Any, Any, Any]) -> dict[str, Any]:
+    """Return the tools in the tool nodes of a graph, by name."""
+    nodes = [node.bound for node in graph.nodes.values() if isinstance(node.bound, ToolNode)]
+    return {name: tool for node in nodes for name, tool in node.tools_by_name.items()}
+
+
+def _tool_schema(graph: Pregel[Any, Any, Any, Any], name: str) -> dict[str, Any] | None:
+    tool = tools_of(graph).get(name)
+    return None if tool is None else schema_of(tool)
 
 
 def is_prebuilt_agent(graph: Pregel[Any, Any, Any, Any]) -> bool:
@@ -142,7 +154,7 @@ class _Invocation:
         self.channels = graph.channels
         self.is_agent = is_prebuilt_agent(graph)
         self.failures: list[bytes] = []
-        self._frame = Frame(frame.run, receives_hints=frame.receives_hints)
+        self._frame = Frame(frame.run, schema_of=functools.partial(_tool_schema, graph), receives_hints=frame.receives_hints)
         self._breakpoints = {"before": before, "after": after}
         self._turn: tuple[int, Scope] | None = None
         self._lock = threading.Lock()  # a sync graph runs its nodes in threads

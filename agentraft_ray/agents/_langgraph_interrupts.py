@@ -154,7 +154,7 @@ async def _decide(frame: Frame, scope: Scope, tool: str, arguments: Any, allowed
             "type": "respond",
             "message": await ask(run, scope, f"The agent calls {tool} with {as_json(arguments)}. What is the result?"),
         }
-    if await resolved(run.agent.request_approval(scope, b"", tool, arguments)) == "yes":
+    if await resolved(run.agent.request_approval(scope, b"", tool, arguments, frame.schema_of(tool))) == "yes":
         frame.approve(tool, arguments)
         return {"type": "approve"}
     if "reject" not in allowed:

@@ -126,6 +126,7 @@ class Frame:
 
     Attributes:
         approved: The `call_key` of each tool call that a human has approved in the innermost graph.
+        schema_of: Returns the JSON Schema of a tool of the innermost graph, or None if its name is unknown.
         new_approvals: The keys that the running node has added. They are recorded with its output.
         is_approved: Whether the code is inside a tool call that a human has approved.
         is_graph_only: Whether the code is the step or a subgraph node, and so starts exactly one graph.
@@ -137,6 +138,7 @@ class Frame:
 
     run: GraphRun
     approved: set[str] = field(default_factory=set)
+    schema_of: Callable[[str], dict[str, Any] | None] = lambda _: None
     new_approvals: list[str] = field(default_factory=list)
     is_approved: bool = False
     is_graph_only: bool = False

@@ -16,6 +16,7 @@ from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import ensure_config
 from langchain_core.tools import BaseTool
+from langchain_core.utils.pydantic import model_json_schema
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
@@ -25,11 +26,11 @@ from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph_interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph_run import Frame, Original, call_key, has_event_loop, note_started, resolved, setting
 from agentraft_ray.agents._langgraph_values import fingerprint, has_generated_id, stable_id
-from agentraft_ray.agents.agent_run import LOST_RESULT, ToolInput, label
+from agentraft_ray.agents.agent_run import LOST_RESULT, label
 from agentraft_ray.agents.transcript import text_of, tool_trace
 from agentraft_ray.errors import ActionBlocked, OutputNotEncodable
 
-__all__ = ["dispatch_tool_call", "run_tool"]
+__all__ = ["dispatch_tool_call", "run_tool", "schema_of"]
 
 
 class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
@@ -68,6 +69,8 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
     run, call_id = frame.run, options.get("tool_call_id")
     arguments = tool._filter_injected_args(tool_input) if isinstance(tool_input, dict) else tool_input
     is_effect = frame.is_approved or tool.name in run.effects or call_key(tool.name, arguments) in frame.approved
+    if (unguarded := run.agent.check_unguarded(tool.name)) is not None:
+        run.fail(unguarded)
     inner = Frame(run, receives_hints=False)
     if not is_async and has_event_loop():
         if is_effect:
@@ -87,7 +90,7 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
             shown[:] = [_result_view(result)]
             return _encode(frame, tool.name, result, is_effect=is_effect)
 
-        return await _journal(frame, scope.child(b"run"), tool.name, arguments, work, lambda _: shown[0], received, is_effect=is_effect)
+        return await _journal(frame, scope.child(b"run"), tool, arguments, work, lambda _: shown[0], received, is_effect=is_effect)
 
     try:
         recorded = await with_interrupts(frame, scope, options.get("config") or ensure_config(), attempt)
@@ -104,29 +107,38 @@ async def run_tool(frame: Frame, tool: BaseTool, invoke: Original, tool_input: A
 
 
 async def _journal(
-    frame: Frame, scope: Scope, tool: str, arguments: Any, work: Original, view: Original, received: Original, *, is_effect: bool
+    frame: Frame, scope: Scope, tool: BaseTool, arguments: Any, work: Original, view: Original, received: Original, *, is_effect: bool
 ) -> Any:
     agent = frame.run.agent
-    name, effect = agent.describe_effect(scope, tool, arguments, received) if is_effect else (label(tool), None)
+    name, effect = agent.describe_effect(scope, tool.name, arguments, schema_of(tool), received) if is_effect else (label(tool.name), None)
     spec = CallSpec(
         name=name,
         fn=work,
         arguments=effect.id if effect else b"",
         passthrough=(GraphBubbleUp,),
         state=agent.track_state(),
-        trace=tool_trace(label(tool), arguments, view, is_effect=is_effect),
+        trace=tool_trace(label(tool.name), arguments, view, is_effect=is_effect),
     )
     return await frame.run.call(scope, spec, effect)
 
 
-def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> ToolInput:
+def _received(tool: BaseTool, tool_input: Any, call_id: str | None) -> Any:
     """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
     with contextlib.suppress(ValueError):
         tool_input = tool._parse_input(copy.copy(tool_input), call_id)
-    parameters = tool.args
     if not isinstance(tool_input, dict):
-        tool_input = {next(iter(parameters), "input"): tool_input}
-    return ToolInput(tool._filter_injected_args(tool_input), {"properties": parameters})
+        tool_input = {next(iter(tool.args), "input"): tool_input}
+    return tool._filter_injected_args(tool_input)
+
+
+def schema_of(tool: BaseTool) -> dict[str, Any]:
+    """Return the JSON Schema of the arguments that a model passes to a tool."""
+    if tool.args_schema is None:
+        return {"properties": tool.args}
+    declared = tool.tool_call_schema
+    schema = declared if isinstance(declared, dict) else model_json_schema(declared)
+    takes_others = getattr(tool.args_schema, "model_config", {}).get("extra") == "allow"
+    return {**schema, "additionalProperties": True} if takes_others else schema
 
 
 def _result_view(result: Any) -> Any:

@@ -97,7 +97,7 @@ def openai_agents(
             ctx, agent.name, state=None if state.value is None else state, effects=effects, repeatable=repeatable, guard=guard
         )
         if guard is not None:
-            await _check_mcp_tools(reachable, guard, state.value)
+            journal.note_tools(await _known_tools(reachable, guard, state.value))
         own_config = replace(config, group_id=config.group_id or ctx.run_id)  # also keeps the prompt cache key stable on replay
         live_trace = own_config if not config.tracing_disabled and await _is_replay(journal) else None
         run = SdkRun(journal, state.value, StepSettings(journal.effects, default_config, live_trace))
@@ -185,17 +185,18 @@ def _function_tools(reachable: list[Agent[Any]]) -> dict[str, object]:
     return {tool.qualified_name: tool for agent in reachable for tool in agent.tools if isinstance(tool, FunctionTool)}
 
 
-async def _check_mcp_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) -> None:
-    """Fail the step if the guard names a tool that no MCP server has. A server with a dynamic filter may offer it later."""
+async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) -> Collection[str]:
+    """Return the names of the tools, and fail the step if the guard has another. A server with a dynamic filter may offer that later."""
     tools, servers = _function_tools(reachable), [server for agent in reachable for server in agent.mcp_servers]
     if guard.effects <= tools.keys() or any(callable(getattr(server, "tool_filter", None)) for server in servers):
-        return
+        return tools
     for agent in reachable:
         tools |= {tool.qualified_name: tool for tool in await agent.get_mcp_tools(agents.RunContextWrapper(context))}
     try:
         check_guard(guard, tools, is_complete=True)
     except InvalidConfig as error:
         raise NonRetryableError(str(error)) from None
+    return tools
 
 
 def _output_type(agent: Agent[Any]) -> Any:

@@ -26,7 +26,7 @@ from agents.tracing.scope import Scope as TraceScope
 
 from agentraft_ray._runtime.journal.failures import explicit_causes, is_final
 from agentraft_ray.agents._openai_model import JournaledProvider, JournaledSdkModel, Request
-from agentraft_ray.agents._openai_tools import JournaledTool, ToolCall, dump_value, load_value
+from agentraft_ray.agents._openai_tools import JournaledTool, ToolCall, WatchedMcpServer, dump_value, load_value
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import AgentUnfinished, awaited, running_step
 from agentraft_ray.agents.agent_run import AgentRun, Turn
@@ -44,6 +44,7 @@ _HOSTED_TOOLS = (
     agents.WebSearchTool,
 )
 _ORIGINAL, _OWNER = "_agentraft_original", "_agentraft_run"  # attributes of journaled copies
+_SCHEMAS = "_agentraft_schemas"  # the attribute of a copied agent that has the schemas of its current tools, by name
 
 _current: ContextVar[SdkRun | None] = ContextVar("agentraft_openai_run", default=None)
 _installing = threading.Lock()
@@ -204,7 +205,10 @@ class SdkRun:
     async def decide(self, items: Sequence[ToolApprovalItem], approve: Callable[..., None], reject: Callable[..., None]) -> None:
         """Ask a human about the pending tool calls of this run and its sub-agents, and apply the answers."""
         calls = [getattr(item.agent, _OWNER).calls[item.call_id] for item in items]
-        asked = [call.turn.approve(call.index, item.qualified_name, call.arguments) for call, item in zip(calls, items, strict=True)]
+        asked = [
+            call.turn.approve(call.index, item.qualified_name, call.arguments, getattr(item.agent, _SCHEMAS).get(item.qualified_name))
+            for call, item in zip(calls, items, strict=True)
+        ]
         for item, is_approved in zip(items, await asyncio.gather(*asked), strict=True):
             (approve if is_approved else reject)(item)
 
@@ -304,6 +308,7 @@ class SdkRun:
         made = self._copies[id(agent)] = copy.copy(agent)
         vars(made).update({_ORIGINAL: agent, _OWNER: self, "get_system_prompt": agent.get_system_prompt})
         made.tools = [self._tool(tool) for tool in agent.tools]
+        made.mcp_servers = list(map(WatchedMcpServer, agent.mcp_servers))
         made.handoffs = [self._agent(one) if isinstance(one, Agent) else self._handoff(one) for one in agent.handoffs]
         made.model = JournaledSdkModel(agent.model, self) if isinstance(agent.model, Model) else agent.model
         made.hooks = self._hooks(agent.hooks, AgentHooksBase)
@@ -314,6 +319,9 @@ class SdkRun:
             tools = await type(agent).get_all_tools(made, context)  # adds the tools of MCP servers
             with _as_final_error():
                 _check_tools(agent, tools)
+            schemas = {tool.qualified_name: tool.params_json_schema for tool in tools if isinstance(tool, FunctionTool)}
+            vars(made)[_SCHEMAS] = schemas
+            self.journal.note_tools(schemas)
             return [self._tool(tool) for tool in tools]
 
         made.get_all_tools = get_all_tools

@@ -2,7 +2,8 @@
 
 The SDK turns a tool's exception into text before a wrapper can see it. So a copy of the tool runs without its error function inside the
 journal, and the error function is applied afterwards. This uses the unexported helpers that are imported from `agents.tool`,
-`agents.agent_tool_state` and `agents.util._approvals`, and the attributes `_is_agent_tool`, `_output_type_adapter` and `_on_handled_error`.
+`agents.agent_tool_state`, `agents.mcp._compat` and `agents.util._approvals`, and the attributes `_is_agent_tool`, `_output_type_adapter`
+and `_on_handled_error`.
 """
 
 from __future__ import annotations
@@ -11,14 +12,16 @@ import contextlib
 import copy
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 from agents import FunctionTool, ItemHelpers, ToolApprovalItem, ToolGuardrailFunctionOutput, ToolTimeoutError, UserError, function_span
 from agents.agent_tool_state import get_agent_tool_state_scope, peek_agent_tool_run_result
 from agents.function_schema import function_schema
+from agents.mcp._compat import result_is_error
 from agents.tool import (
     _DEFAULT_FAILURE_HANDLED_ATTR,
     default_tool_error_function,
@@ -31,14 +34,16 @@ from agents.tool import (
 from agents.tool_context import ToolContext
 from agents.util._approvals import evaluate_function_tool_approval
 
+from agentraft_ray._runtime.journal.recording import ToolReport
 from agentraft_ray._values.instances import Misfit
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.agents.adapter import awaited
-from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn
+from agentraft_ray.agents.agent_run import AgentRun, Turn
+from agentraft_ray.agents.transcript import text_of
 from agentraft_ray.checkpoint._codec import Codec
 from agentraft_ray.errors import ActionBlocked, NonRetryableError, OutputNotEncodable
 
-__all__ = ["JournaledTool", "ToolCall", "dump_value", "load_value"]
+__all__ = ["JournaledTool", "ToolCall", "WatchedMcpServer", "dump_value", "load_value"]
 
 
 @dataclass(slots=True)
@@ -88,6 +93,43 @@ class _Interrupted(Exception):
     """A sub-agent has stopped for an approval, so its tool call has no outcome yet."""
 
 
+class _McpError(ToolReport):
+    """An MCP server has reported that an effect failed, so the model may try it again. The SDK returns that report as a normal result."""
+
+
+_mcp_errors: ContextVar[list[Any]] = ContextVar("agentraft_openai_mcp_errors")
+
+
+@contextlib.contextmanager
+def _watching_mcp_errors() -> Iterator[list[Any]]:
+    token = _mcp_errors.set([])
+    try:
+        yield _mcp_errors.get()
+    finally:
+        _mcp_errors.reset(token)
+
+
+class WatchedMcpServer:
+    """A proxy for an MCP server that notes the results which report an error."""
+
+    def __init__(self, server: Any) -> None:
+        self._server = server
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._server)  # the SDK uses `isinstance` on servers
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._server, name)
+
+    async def call_tool(self, *args: Any, **kwargs: Any) -> Any:
+        """Call a tool of the server."""
+        result = await self._server.call_tool(*args, **kwargs)
+        if result_is_error(result):
+            _mcp_errors.get([]).append(result)
+        return result
+
+
 class JournaledTool:
     """The `on_invoke_tool` function of a journaled copy of a tool."""
 
@@ -114,6 +156,8 @@ class JournaledTool:
     async def __call__(self, context: ToolContext[Any], arguments: str) -> Any:
         """Return the tool's result, or the text that the model receives for its error."""
         call = self._run.calls[context.tool_call_id]
+        if (unguarded := self._run.journal.check_unguarded(self._name)) is not None:
+            await self._run.journal.fail(unguarded)
         try:
             if call.is_interrupted:
                 async with self._run.journal.exclusive():  # on replay, the sub-agent is entered again and repeats its own entries
@@ -122,7 +166,7 @@ class JournaledTool:
         except _Interrupted:
             call.is_interrupted = True
             return None
-        except ActionBlocked as blocked:
+        except (ActionBlocked, _McpError) as blocked:
             setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, True)
             return str(blocked)
         except Exception as error:
@@ -140,7 +184,10 @@ class JournaledTool:
         is_effect = tool.needs_approval is True or call.needs_approval or self._name in self._run.effects
 
         async def invoke() -> Any:
-            value = await self._invoke(context, arguments)
+            with _watching_mcp_errors() as errors:
+                value = await self._invoke(context, arguments)
+            if errors and is_effect:
+                raise _McpError(text_of(self._shown(context, value)))
             while pending := _interruptions(context):
                 if not is_effect:
                     raise _Interrupted
@@ -157,6 +204,7 @@ class JournaledTool:
             is_effect=is_effect,
             is_sub_agent=tool._is_agent_tool,
             view=lambda data: data["shown"],
+            schema=tool.params_json_schema,
             received=lambda: self._received(call.arguments),
             passthrough=(_Interrupted,),
         )
@@ -165,7 +213,7 @@ class JournaledTool:
             return data
         return await self._result(context, data, live)
 
-    def _received(self, arguments: Any) -> ToolInput:
+    def _received(self, arguments: Any) -> Any:
         """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
         tool = self.original
         function = getattr(tool, "__wrapped__", None)
@@ -174,7 +222,7 @@ class JournaledTool:
             model = function_schema(plain, use_docstring_info=False, strict_json_schema=False).params_pydantic_model
             with contextlib.suppress(ValueError):
                 arguments = dict(model(**copy.deepcopy(arguments)))
-        return ToolInput(arguments, tool.params_json_schema)
+        return arguments
 
     async def _result(self, context: ToolContext[Any], data: dict[str, Any], live: list[Any]) -> Any:
         """Return the tool's value if the model reads it as recorded, and otherwise the recorded text or parts."""

@@ -116,6 +116,7 @@ def pydantic_ai(
     async def run(ctx: StepContext) -> Any:
         state = AgentState.create(deps, ctx, "deps")
         journal = AgentRun(ctx, "pydantic_ai", state=state, effects=effects, repeatable=repeatable, guard=guard)
+        journal.note_tools(tools)
         journaled = Journaled(journal, state, output_spec, check_tools=check_listed if lists_all_tools and names is None else None)
         try:
             with journaled.covering_sub_agents():

@@ -40,7 +40,7 @@ from agentraft_ray.agents._pydantic_ai_tools import (
 )
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import running_step
-from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn
+from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.errors import ActionBlocked, AgentRaftError, InvalidConfig, NonRetryableError
 
 __all__ = ["Journaled", "check_capability", "install_sub_agent_hook"]
@@ -162,12 +162,19 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
         """See `IsolatingToolset`."""
-        return IsolatingToolset(toolset, self._check_tools)
+        return IsolatingToolset(toolset, self._note_tools)
+
+    def _note_tools(self, names: Collection[str]) -> None:
+        self._run.note_tools(names)
+        if self._check_tools is not None:
+            self._check_tools(names)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: Any, handler: Callable[[Any], Awaitable[Any]]
     ) -> Any:
         """Return the recorded result of a tool call, or run the tool and record its result."""
+        if (error := self._run.check_unguarded(call.tool_name)) is not None:
+            await self._run.fail(error)
         if self._is_in_own_call:  # a tool that calls other tools through the tool manager is one call
             if self._run.is_guarded(call.tool_name):
                 message = f"The guarded tool {call.tool_name!r} must be called by the model, not by another tool."
@@ -185,9 +192,14 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
             except CallDeferred as deferred:  # the tool may have started a job
                 return encode_result(deferred)
 
-        received = functools.partial(ToolInput, args, tool_def.parameters_json_schema)
         journal = functools.partial(
-            self._turn.tool, _index_of(call, ctx), call.tool_name, call.args_as_dict(), view=result_view, received=received
+            self._turn.tool,
+            _index_of(call, ctx),
+            call.tool_name,
+            call.args_as_dict(),
+            view=result_view,
+            schema=tool_def.parameters_json_schema,
+            received=lambda: args,
         )
         try:
             return decode_result(await self._call(ctx, journal, execute))
@@ -279,7 +291,11 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         if remaining is None or self._returns_deferred:
             return results
         turn, step = self._turn, self._run.ctx
-        approvals = [turn.approve(_index_of(call, ctx), call.tool_name, call.args_as_dict()) for call in remaining.approvals]
+        schemas = {name: tool.parameters_json_schema for name, tool in ctx.tools.items()}
+        approvals = [
+            turn.approve(_index_of(call, ctx), call.tool_name, call.args_as_dict(), schemas.get(call.tool_name))
+            for call in remaining.approvals
+        ]
         questions = [
             step.ask(f"What does {call.tool_name} return for {json.dumps(call.args_as_dict(), ensure_ascii=False)}?")
             for call in remaining.calls

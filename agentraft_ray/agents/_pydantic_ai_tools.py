@@ -125,13 +125,12 @@ def _fail(message: str) -> NoReturn:
 class IsolatingToolset(WrapperToolset[Any]):  # type: ignore[misc]
     """Gives each tool call its own copy of the usage and its own message queue, so that parallel calls' changes can be told apart."""
 
-    check_tools: Callable[[Collection[str]], None] | None = None
+    check_tools: Callable[[Collection[str]], None]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
         """Return the tools, after passing their names to `check_tools`."""
         tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
-        if self.check_tools is not None:
-            self.check_tools(tools)
+        self.check_tools(tools)
         return tools
 
     async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]) -> Any:

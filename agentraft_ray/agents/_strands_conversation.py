@@ -30,7 +30,7 @@ from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._strands_models import Chunk, Request, journaled_model
 from agentraft_ray.agents._strands_state import ConversationState, own_values
 from agentraft_ray.agents.adapter import AgentUnfinished
-from agentraft_ray.agents.agent_run import AgentRun, ToolInput, Turn, check_guard, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, Turn, check_guard, check_tool_names
 from agentraft_ray.agents.transcript import ModelView, text_of
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -99,7 +99,7 @@ _open_calls: ContextVar[tuple[_ToolCall, ...]] = ContextVar("agentraft_strands_o
 
 
 class ToolFailed(ToolReport):
-    """A tool raised its cause. The text is the content of the error result, as JSON."""
+    """A tool raised its cause, or an MCP server reported that an effect failed. The text is the content of the error result, as JSON."""
 
     def text(self) -> str:
         """See `ToolReport.text`."""
@@ -432,7 +432,9 @@ class Conversation:
     async def _run_tool(self, call: _ToolCall, context: ExecuteToolContext, proceed: _Next) -> list[Any]:
         assert self._turn is not None
         name, arguments, tool_use_id = context.tool_use["name"], context.tool_use["input"], context.tool_use["toolUseId"]
+        schema = _schema_of(context.tool)
         if call.answers and name not in self._run.effects:
+            schema = {"properties": {"input": schema, "answers": {}}, "$defs": schema.get("$defs")}
             arguments = {"input": arguments, "answers": call.answers}  # a refused call must not answer for one that is allowed later
         call.uses_state = len(self._calls) == 1 or _may_use_state(context.tool)
         events: list[Any] = []
@@ -447,6 +449,7 @@ class Conversation:
                     is_effect=bool(call.answers),
                     is_sub_agent=call.sub_agent is not None,
                     uses_state=call.uses_state,
+                    schema=schema,
                     received=lambda: _received(context.tool, context.tool_use["input"]),
                     view=_result_view,
                 )
@@ -478,7 +481,7 @@ class Conversation:
         if not isinstance(last, ToolResultEvent):
             raise _interrupted(last.interrupts[0])
         events += progress
-        if last.exception is not None:
+        if last.exception is not None or (last.tool_result.get("isError") and self._run.journal.scope.is_effect):
             raise ToolFailed(json.dumps(last.tool_result["content"], default=str)) from last.exception
         content = [{"text": str(block["text"])} if set(block) == {"text"} else block for block in last.tool_result["content"]]
         result = {**last.tool_result, "content": content, **({_PAUSE: call.pauses} if call.pauses else {})}
@@ -495,7 +498,9 @@ class Conversation:
             response = True
         elif interrupt.name == HumanInTheLoop.name and schema is None:
             [call] = calls
-            call.is_approved = await turn.approve(call.index, call.tool_use["name"], call.tool_use["input"])
+            name, registry = call.tool_use["name"], call.conversation._agent.tool_registry
+            tool = registry.dynamic_tools.get(name) or registry.registry.get(name)
+            call.is_approved = await turn.approve(call.index, name, call.tool_use["input"], _schema_of(tool))
             response = "yes" if call.is_approved else _Refusal("no")
         else:
             with turn.scope(f"interrupt {[call.index for call in calls]}"):
@@ -538,13 +543,17 @@ def _result_view(result: dict[str, Any]) -> Any:
     return values[0] if len(values) == 1 else values
 
 
-def _received(tool: Any, arguments: Any) -> ToolInput:
+def _received(tool: Any, arguments: Any) -> Any:
     """Return the arguments as the tool validates them. Invalid arguments stay as they are, since the tool rejects them itself."""
     if isinstance(tool, DecoratedFunctionTool):
         with contextlib.suppress(ValueError):
             arguments = tool._metadata.validate_input(arguments)
-    schema = tool.tool_spec["inputSchema"]
-    return ToolInput(arguments, schema.get("json", schema))
+    return arguments
+
+
+def _schema_of(tool: Any) -> dict[str, Any]:
+    schema = {} if tool is None else tool.tool_spec["inputSchema"]
+    return dict(schema.get("json", schema))
 
 
 def _is_stack_nearly_full() -> bool:

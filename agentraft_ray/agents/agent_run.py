@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextvars import ContextVar
-from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.records import CallRecorded
@@ -30,6 +30,7 @@ from agentraft_ray._runtime.journal.questions import approval_text, as_json, che
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS, StepJournal, digest_of_arguments, journal_of
+from agentraft_ray.agents._arguments import Schema, normalized
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents.adapter import describe_rejection, running_step
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
@@ -42,7 +43,6 @@ from agentraft_ray.pipeline import StepContext
 __all__ = [
     "LOST_RESULT",
     "AgentRun",
-    "ToolInput",
     "Turn",
     "as_json",
     "check_guard",
@@ -74,21 +74,18 @@ class StateOfRun(TrackedState, Protocol):
     is_mutable: bool
 
 
-class ToolInput(NamedTuple):
-    """The arguments that a tool will receive after its framework has validated them, and the JSON Schema of its parameters."""
-
-    arguments: Any
-    schema: Mapping[str, Any]
-
-
 @dataclass(slots=True)
 class _Shared:
-    """The settings and state that an agent shares with its sub-agents. `snapshot` is the latest snapshot of `state`."""
+    """The settings and state that an agent shares with its sub-agents.
+
+    `unmatched` has the guard's names that no tool has had so far, and `snapshot` is the latest snapshot of `state`.
+    """
 
     state: StateOfRun | None
     effects: frozenset[str]
     repeatable: frozenset[str]
     guard: Guard | None
+    unmatched: set[str]
     snapshot: bytes | None = None
 
 
@@ -139,7 +136,8 @@ class AgentRun:
         self.journal: StepJournal = journal_of(ctx)
         self.transcript = ConversationRecorder(self.journal.execution.arguments)
         self._scope = self.journal.scope.child(b"agent", name.encode())
-        self._shared = _Shared(state, frozenset(effects).union(() if guard is None else guard.effects), frozenset(repeatable), guard)
+        guarded = set(() if guard is None else guard.effects)
+        self._shared = _Shared(state, frozenset(effects) | guarded, frozenset(repeatable), guard, guarded)
         self._tool_lock = ToolLock()
         self._nested_locks = SubAgentLocks()
         self._is_main = True
@@ -153,7 +151,7 @@ class AgentRun:
         It shares this run's state unless it has a `state` of its own. Agents that one call starts share a lock for their tools.
         """
         run, shared = AgentRun(self.ctx, name), self._shared
-        run._shared, run._is_main = shared if state is None else _Shared(state, shared.effects, shared.repeatable, shared.guard), False
+        run._shared, run._is_main = shared if state is None else replace(shared, state=state, snapshot=None), False
         run._tool_lock = self._nested_locks.of(self.journal.scope)
         return run
 
@@ -165,6 +163,23 @@ class AgentRun:
     def is_guarded(self, tool: str) -> bool:
         """Return True if the calls of a tool must pass the guard."""
         return self._shared.guard is not None and tool in self._shared.guard.effects
+
+    def note_tools(self, names: Iterable[str]) -> None:
+        """Note that the agent or a sub-agent has tools with these names; see `check_unguarded`."""
+        self._shared.unmatched.difference_update(names)
+
+    def check_unguarded(self, tool: str) -> NonRetryableError | None:
+        """Return the error that must end the step if a tool may be one whose name the guard has misspelled, or else None.
+
+        An adapter that cannot list all tools in advance passes the names that it learns to `note_tools`, and calls this before each tool.
+        """
+        guard, unmatched = self._shared.guard, sorted(self._shared.unmatched)
+        if guard is None or guard.shadow or not unmatched or tool in guard.effects or tool in guard.unguarded:
+            return None
+        return NonRetryableError(
+            f"The tool {tool!r} did not run, because the guard's effects {unmatched} are not among the agent's known tools and may be "
+            f"misspelled. Correct these names. If those tools appear only later, list the others in Guard(unguarded=[{tool!r}, ...])."
+        )
 
     def exclusive(self) -> contextlib.AbstractAsyncContextManager[Any]:
         """Return a context manager that keeps the tools of this run from executing, if its state is mutable."""
@@ -194,26 +209,32 @@ class AgentRun:
 
     # --- the rules behind `Turn`, for adapters whose calls do not form a sequence of turns -----------------------------------
 
-    def request_approval(self, parent: Scope, key: bytes, tool: str, arguments: Any) -> Any:
+    def request_approval(self, parent: Scope, key: bytes, tool: str, arguments: Any, schema: Schema | None) -> Any:
         """Return "yes" or "no" like `StepJournal.question`; see `Turn.approve`."""
         journal = self.journal
         text = approval_text(tool, arguments)
         question = checked_question(text, ("yes", "no"), None, None, None, journal.execution.limits.max_payload_bytes)
-        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, b""))
+        is_repeat = tool not in self._shared.repeatable and journal.has_succeeded(self._effect_id(tool, arguments, schema, b""))
         call = tool_trace(label(tool), arguments, None, is_effect=True)
         return journal.question(parent, question, None, key, known="yes" if is_repeat else None, approves=call)
 
     def describe_effect(
-        self, scope: Scope, tool: str, arguments: Any, received: Callable[[], ToolInput] | None, *, is_sub_agent: bool = False
+        self,
+        scope: Scope,
+        tool: str,
+        arguments: Any,
+        schema: Schema | None,
+        received: Callable[[], Any] | None,
+        *,
+        is_sub_agent: bool = False,
     ) -> tuple[str, EffectSpec]:
-        """Return the name and the description of a tool call that is an effect. For `received`, see `Turn.tool`."""
+        """Return the name and the description of a tool call that is an effect. For `schema` and `received`, see `Turn.tool`."""
         guard, action = self._shared.guard, None
         if guard is not None and self.is_guarded(tool):
-            given, schema = ToolInput(arguments, {}) if received is None else received()
-            info = describe_schema(tool, schema)
+            given, info = arguments if received is None else received(), describe_schema(tool, schema or {})
             named = {**info.defaults, **by_name(given)}
             action = GuardedAction(guard, tool, named, None if info.parameters is None else info.parameters.union(named))
-        effect_id = self._effect_id(tool, arguments, scope.path if tool in self._shared.repeatable else b"")
+        effect_id = self._effect_id(tool, arguments, schema, scope.path if tool in self._shared.repeatable else b"")
         effect = EffectSpec(id=effect_id, is_idempotent=is_sub_agent, retries_failure=True, lost_result=LOST_RESULT, action=action)
         return label(f"{tool} {as_json(self.transcript.masked(tool, arguments))}"), effect
 
@@ -222,8 +243,9 @@ class AgentRun:
         shared = self._shared
         return None if shared.state is None else _StateOfCall(shared, shared.state)
 
-    def _effect_id(self, tool: str, arguments: Any, position: bytes) -> bytes:
-        return digest_of_parts(b"tool", self.ctx.step_name.encode(), tool.encode(), digest_of_arguments(arguments, tool), position)[:16]
+    def _effect_id(self, tool: str, arguments: Any, schema: Schema | None, position: bytes) -> bytes:
+        digest = digest_of_arguments(normalized(arguments, schema or {}), tool)
+        return digest_of_parts(b"tool", self.ctx.step_name.encode(), tool.encode(), digest, position)[:16]
 
 
 class Turn:
@@ -281,12 +303,12 @@ class Turn:
             raise
         return response
 
-    async def approve(self, index: int, tool: str, arguments: Any) -> bool:
+    async def approve(self, index: int, tool: str, arguments: Any, schema: Schema | None = None) -> bool:
         """Ask a human whether the tool call at `index` may run. The question shows all arguments, and the answer covers one execution.
 
-        No one is asked about a repeat of an effect, because that only returns the first receipt.
+        No one is asked about a repeat of an effect, because that only returns the first receipt. Pass the same `schema` as to `tool`.
         """
-        is_approved = await self._run.request_approval(self._scope, b"%d" % index, tool, arguments) == "yes"
+        is_approved = await self._run.request_approval(self._scope, b"%d" % index, tool, arguments, schema) == "yes"
         if is_approved:
             self._approved.add(index)
         return bool(is_approved)
@@ -302,7 +324,8 @@ class Turn:
         is_sub_agent: bool = False,
         uses_state: bool = True,
         view: Callable[[T], Any] | None = None,
-        received: Callable[[], ToolInput] | None = None,
+        schema: Schema | None = None,
+        received: Callable[[], Any] | None = None,
         passthrough: tuple[type[BaseException], ...] = (),
     ) -> T | str:
         """Return the result of a tool call, from the journal or from `call`.
@@ -316,7 +339,8 @@ class Turn:
             is_sub_agent: Whether the tool only runs an agent whose calls are journaled, so that it is safe to enter again.
             uses_state: Whether the tool can reach the run's state. If not, no state is recorded with its result.
             view: Converts the result of `call` to the value that the model sees; see `TraceSpec.result`.
-            received: Returns the input for the guard, if the framework converts `arguments` or knows their defaults.
+            schema: The JSON Schema of the tool's parameters. It identifies a repeated effect whose arguments are spelled differently.
+            received: Returns the arguments for the guard, if the framework converts `arguments` before the tool receives them.
             passthrough: Exceptions that are not outcomes. The tool runs again in each replay until it raises one.
 
         Returns:
@@ -329,7 +353,7 @@ class Turn:
         scope = self._scope.child(b"tool %d %d" % (index, self._model_failures), tool.encode())
         name, digest, effect = label(tool), b"", None
         if is_effect or index in self._approved or tool in shared.effects:
-            name, effect = run.describe_effect(scope, tool, arguments, received, is_sub_agent=is_sub_agent)
+            name, effect = run.describe_effect(scope, tool, arguments, schema, received, is_sub_agent=is_sub_agent)
             digest = effect.id
 
         async def call_in_run() -> T:

@@ -167,10 +167,12 @@ class Guard:
 
     Args:
         effects: The tools that change something. Each is a function, a tool of a framework, or the name of a tool.
+        unguarded: The tools that need no rules. This is required only while a name in `effects` matches none of an agent's tools, as with
+            a dynamic toolset. That name could be misspelled, so a call of a tool in neither list fails the step.
         shadow: Whether to only record the verdicts. No call is then blocked or delayed.
 
     Raises:
-        InvalidConfig: `effects` is not a collection of tools.
+        InvalidConfig: `effects` or `unguarded` is not a collection of tools.
 
     >>> def refund(order_id: str, amount: float) -> str: ...
     >>> guard = Guard(effects=[refund])
@@ -182,9 +184,11 @@ class Guard:
     ('is_small',)
     """
 
-    def __init__(self, effects: Iterable[object] = (), *, shadow: bool = False) -> None:
-        if isinstance(effects, str) or not isinstance(effects, Iterable):
-            raise InvalidConfig(f"effects must be a collection of tools, got {effects!r:.100}. Write effects=[...].")
+    def __init__(self, effects: Iterable[object] = (), *, unguarded: Iterable[object] = (), shadow: bool = False) -> None:
+        for option, tools in (("effects", effects), ("unguarded", unguarded)):
+            if isinstance(tools, str) or not isinstance(tools, Iterable):
+                raise InvalidConfig(f"{option} must be a collection of tools, got {tools!r:.100}. Write {option}=[...].")
+        self._unguarded = frozenset(describe_tool(tool).name for tool in unguarded)
         self._shadow = shadow
         self._tools = {info.name: info for info in map(describe_tool, effects)}
         self._has_list = bool(self._tools)
@@ -200,6 +204,15 @@ class Guard:
     def effects(self) -> frozenset[str]:
         """The names of the guard's tools."""
         return frozenset(self._tools)
+
+    @property
+    def unguarded(self) -> frozenset[str]:
+        """The names of the tools that were declared to need no rules."""
+        return self._unguarded
+
+    def has_function(self, name: str) -> bool:
+        """Return True if an effect was declared with its function or tool object, as opposed to its name only."""
+        return self._tools[name].function is not None
 
     def rule_names(self, tool: object) -> tuple[str, ...]:
         """Return the names of the rules for a tool or tool name, in the order in which they are checked."""

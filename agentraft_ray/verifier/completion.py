@@ -150,7 +150,7 @@ def _repeated(effects: list[TracedCall]) -> TracedCall | None:
     for call in effects:
         if call.status == "succeeded":
             key = json.dumps([call.name, sorted((str(place), repr(leaf)) for place, leaf in leaves(call.arguments))])
-            if key in seen:
+            if key in seen or call.is_repeat:
                 return call
             seen.add(key)
     return None

@@ -6,17 +6,19 @@ import contextlib
 import json
 import logging
 import sys
+import uuid
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier, Pipeline, RunResult, Step, Task, agents, wrap
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
+from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
@@ -205,6 +207,62 @@ async def test_guard_reads_after_an_approval_and_a_refusal_is_traced(framework: 
 
 
 @each_framework
+@pytest.mark.parametrize("approve", [False, True])
+async def test_effect_is_not_repeated_in_another_spelling(framework: str, approve: bool) -> None:
+    paid, questions = list[int](), list[str]()
+
+    def refund(amount: int, currency: str = "EUR", reference: str = Field(default_factory=lambda: uuid.uuid4().hex)) -> str:
+        """Refund an amount."""
+        paid.append(amount)
+        return "paid"
+
+    def answer(question: str) -> str:
+        questions.append(question)
+        return "yes"
+
+    calls = [("refund", {"amount": 5, "currency": "EUR"}), *refunds(5, "5", 5.0), ("refund", {"amount": 5, "why": "late"}), *refunds(6)]
+    step = step_for(framework, Model(*([call] for call in calls)), [refund], Guard(effects=["refund"]), approve=approve)
+    result = await CrashingHost(lambda store: coordinator_for(step, store)).run(TASK, answer)
+    assert (result.success, paid, len(questions)) == (True, [5, 6], 2 * approve), result.error
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "pydantic_ai"])
+@pytest.mark.parametrize(
+    ("name", "unguarded", "ran"), [("refnud", [], []), ("refnud", ["log_in"], ["log_in"]), ("refund", ["log_in"], None)]
+)
+async def test_misspelled_name_of_a_dynamic_tool(framework: str, name: str, unguarded: list[str], ran: list[str] | None) -> None:
+    from langchain.tools import tool
+    from langgraph.graph import START, MessagesState, StateGraph
+    from pydantic_ai import Agent
+    from pydantic_ai.toolsets import FunctionToolset
+
+    calls: list[str] = []
+
+    def log_in() -> None:
+        """Log in."""
+        calls.append("log_in")
+
+    def refund(amount: int) -> None:
+        """Refund an amount."""
+        calls.append("refund")
+
+    def node(state: Any) -> dict[str, Any]:
+        return {"messages": [("assistant", f"{tool(log_in).invoke({})} {tool(refund).invoke({'amount': 5})}")]}
+
+    guard = Guard(effects=[name], unguarded=unguarded)
+    if framework == "langgraph":
+        step = agents.langgraph(StateGraph(MessagesState).add_node(node).add_edge(START, "node").compile(), guard=guard)
+    else:
+        toolset = FunctionToolset([log_in, refund]).filtered(lambda _, offered: bool(calls) or offered.name == "log_in")
+        step = agents.pydantic_ai(Agent(pydantic_model(Model([("log_in", {})], refunds(5))), toolsets=[toolset]), guard=guard)
+    result = await run(step)
+    if ran is None:
+        assert (calls, [effect.name for effect in result.effects]) == (["log_in", "refund"], ["refund"])
+    else:
+        assert (calls, "['refnud'] are not among" in str(result.error)) == (ran, True)
+
+
+@each_framework
 async def test_agent_that_keeps_trying_fails_its_step(framework: str) -> None:
     shop = Shop()
     result = await run(step_for(framework, Model(refunds(*range(101, 112))), [shop.refund], shop.guard))
@@ -361,6 +419,14 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
         assert "3" in str(passed)
         assert "got ['addd']" in str((await run_with("addd", lambda: True)).error)
         assert "got ['c']" in str((await run_with("add", lambda c=0: True)).error)
+        failing = Model([("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": "1", "b": 2.0})])
+        result = await run(step_for(framework, failing, [], Guard(effects=["fail", "add"]), mcp=server))
+        assert "the desk is closed" in result.output
+        assert [(effect.name, effect.status) for effect in result.effects] == [("fail", "failed"), ("add", "succeeded")]
+        if framework == "openai_agents":
+            server.tool_filter = lambda context, tool: True
+            assert "['addd'] are not among" in str((await run_with("addd", lambda: True)).error)
+            assert (await run_with("add", lambda: True)).success
 
 
 def test_whole_agent_adapter_rejects_a_guard() -> None:
