@@ -12,7 +12,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any
 
-__all__ = ["at_work", "brief", "described", "text_of", "without_secrets", "without_verdicts"]
+__all__ = ["at_work", "brief", "chain_of", "described", "place_of", "text_of", "without_secrets"]
 
 DESCRIPTION_CHARS_MAX = 2_000
 TRACEBACK_CHARS_MAX = 2_000
@@ -34,13 +34,6 @@ _REMOTE_FRAME = re.compile(r'^ *File "([^"\n]+)", line (\d+), in (.+)$', re.MULT
 _URL = re.compile(r"\b([A-Za-z][A-Za-z0-9+.-]{1,30}://)([^\s\"'<>]+)")
 _SECRET_NAME = re.compile(r"pass|pwd|key|token|secret|sig|auth|credential", re.IGNORECASE)
 _BEARER = re.compile(r"\b(Bearer|Basic) +[A-Za-z0-9._~+/=-]{8,}")
-# The errors and waiting reasons that quote a verdict or a question, up to the point where the quote begins.
-_VERDICT = re.compile(
-    r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
-    r"|the verifier abstained|the step insists on it|was blocked and did not run|^answer:[^:]*|^step .{1,300}? asks)"
-    r"(?:[:.] | ['\"]).*",
-    re.DOTALL,
-)
 
 _Frame = tuple[str, int, str]  # file, line, function
 
@@ -82,9 +75,21 @@ def without_secrets(text: str) -> str:
     return _BEARER.sub(r"\1 ***", _URL.sub(lambda found: found[1] + _address(found[2]), text))
 
 
-def without_verdicts(text: str) -> str:
-    """Return `text` up to the first verdict or question that it quotes. Log lines use this, because both can contain user data."""
-    return _VERDICT.sub(r"\1", text)
+def chain_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and all others whose text it may repeat: its causes, the members of groups, and even suppressed contexts."""
+    waiting, seen = [error], set[int]()
+    while waiting and len(seen) < _CHAIN_MAX:
+        one = waiting.pop()
+        if id(one) not in seen:
+            seen.add(id(one))
+            yield one
+            members = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+            waiting += [other for other in (one.__context__, one.__cause__, *members) if other is not None]
+
+
+def place_of(error: BaseException) -> str:
+    """Return the place in the user's code that raised an exception, or "" if it is unknown."""
+    return _written(_place(error))
 
 
 def _address(rest: str) -> str:
@@ -128,7 +133,7 @@ def _one_line(error: BaseException, max_chars: int) -> str:
     # Cut twice: looking for secrets takes its time, and one that is cut in two is not found.
     message = _cut("".join(traceback.format_exception_only(error)).strip() + _last_words(error), 4 * max_chars)
     message = _cut(without_secrets(message), max_chars)
-    place = _written(_place(error))
+    place = place_of(error)
     return f"{message} ({place})" if place else message
 
 

@@ -395,6 +395,13 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     check: GuardCheck | None = None
 
     @property
+    def public_name(self) -> str:
+        """The name for log lines and spans. The `name` of a question or of a tool's effect contains its text or arguments."""
+        if self.details is None:
+            return self.name if self.kind == "call" else self.kind
+        return self.name if self.details.kind in ("tool", "model") else self.details.name
+
+    @property
     def payloads(self) -> list[Payload]:
         """All payloads in this record."""
         payloads = (self.output,) if self.details is None else (self.output, self.details.arguments, self.details.view)
@@ -468,6 +475,17 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return f"{self.kind}:{self.detail}" if self.detail else self.kind
+
+    @property
+    def summary(self) -> str:
+        """The text for log lines. After the name of its step, a detail can quote a question, a verdict or an error, so that is omitted.
+
+        >>> Wait("answer", "support: May I refund 40 EUR?").summary
+        'answer:support'
+        """
+        if self.kind not in ("approval", "answer", "outage"):
+            return str(self)
+        return f"{self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
 
     @classmethod
     def of(cls, text: str) -> Wait:

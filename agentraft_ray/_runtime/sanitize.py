@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import numbers
+from collections.abc import Mapping
 
 from agentraft_ray import _tracebacks as tracebacks
-from agentraft_ray.errors import ErrorType, OutputMismatch
+from agentraft_ray.errors import ActionBlocked, AgentRaftError, CallRejected, ErrorType, OutputMismatch
 from agentraft_ray.taxonomy import FREE, MAX_EVIDENCE, MAX_HINT_CHARS, Cost, FaultKind, VerdictKind, VerificationResult, VerifierFault
 
-__all__ = ["checked_verdict", "described", "misfit_verdict", "plain_text", "traceback_of"]
+__all__ = ["checked_verdict", "described", "misfit_verdict", "plain_text", "summary", "summary_if_quoting", "traceback_of"]
 
 _FAULT_CHARS_MAX = 500
 _MAX_EVIDENCE_CHARS = 500
 _RESOURCES = ("tokens", "usd")
 _SOURCE_CHARS_MAX = 200
+_LOGGED_FIELDS = ("step", "call", "rule", "verifier", "attempts", "error_type", "type", "resource", "limit", "scope")
 
 
 def plain_text(text: str, max_chars: int | None = None) -> str:
@@ -31,6 +33,22 @@ def described(error: BaseException) -> str:
 def traceback_of(error: BaseException) -> str:
     """The traceback of an exception, as text for a log."""
     return plain_text(tracebacks.text_of(error))
+
+
+def summary(kind: str, fields: Mapping[str, object]) -> str:
+    """Describe an error for a log line, using only the fields that cannot contain outputs, arguments or verdicts."""
+    shown = ", ".join(f"{name}={fields[name]!r}" for name in _LOGGED_FIELDS if fields.get(name) not in (None, ""))
+    return f"{kind} ({shown})" if shown else kind
+
+
+def summary_if_quoting(error: BaseException) -> str | None:
+    """Return the `summary` of an exception if its text may quote a verdict or the error of another run, and otherwise None."""
+    for cause in tracebacks.chain_of(error):
+        is_verdict = isinstance(cause, (ActionBlocked, CallRejected, OutputMismatch))
+        if isinstance(cause, AgentRaftError) and (is_verdict or "step_index" in cause.fields):
+            outer, place = "" if cause is error else f"{type(error).__name__} caused by ", tracebacks.place_of(error)
+            return outer + summary(type(cause).__name__, cause.fields) + (f" at {place}" if place else "")
+    return None
 
 
 def misfit_verdict(error: OutputMismatch) -> VerificationResult:

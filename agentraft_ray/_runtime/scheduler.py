@@ -44,8 +44,7 @@ from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.judging import waits_long
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.run_log import append_entry
-from agentraft_ray._runtime.sanitize import described, misfit_verdict
-from agentraft_ray._tracebacks import without_verdicts
+from agentraft_ray._runtime.sanitize import described, misfit_verdict, summary
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
@@ -171,11 +170,11 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
             logging.WARNING if is_trouble else logging.INFO,
             "run %s waits for %s",
             run_id,
-            in_words(abbreviated(without_verdicts(reason)) for reason in record.reasons),
+            in_words(abbreviated(wait.summary) for wait in record.waits),
             extra=about,
         )
     elif record.outcome == "failed" and record.error is not None:
-        _log.warning("run %s failed: %s: %s", run_id, record.error.kind, without_verdicts(record.error.message), extra=about)
+        _log.warning("run %s failed: %s", run_id, summary(record.error.kind, record.error.fields), extra=about)
 
 
 R = TypeVar("R", bound=ActiveRun)

@@ -29,9 +29,9 @@ from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.loop_watchdog import WatchedLoop
 from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
-from agentraft_ray._runtime.sanitize import described, plain_text, traceback_of
+from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
-from agentraft_ray._tracebacks import at_work, without_verdicts
+from agentraft_ray._tracebacks import at_work
 from agentraft_ray.errors import AgentRaftError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
@@ -305,12 +305,14 @@ class RunningStep:
         execution = None if self._journal is None else self._journal.execution
         away = None if error is None or final else unavailable_service(error) if execution is None else execution.outage_in(error)
         about = {"run_id": ctx.run_id, "step": ctx.step_name, "attempt": ctx.attempt}
+        logged = None if error is None else summary_if_quoting(error)
         if away is None:
-            logged = without_verdicts(f"{message}\n{traceback}" if traceback else message)
+            logged = logged or (f"{message}\n{traceback}" if traceback else message)
             _log.warning("run %s: step %r failed, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about)
         else:  # where that was raised is of no interest, and it may come again and again
+            logged = logged or message
             _log.warning(
-                "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, message, extra=about
+                "run %s: step %r found a service unavailable, attempt %d: %s", ctx.run_id, ctx.step_name, ctx.attempt, logged, extra=about
             )
         causes = () if execution is None or error is None else execution.causes_of(error, is_outage=away is not None)
         return StepRaised(self.call, cause, message, self.bill(), final, traceback, away, causes)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
-from agentraft_ray._tracebacks import without_verdicts
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._content import leaves, structured
@@ -26,6 +25,12 @@ _HINT = re.compile(
     rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
     r"|Recomputing gives|The output does not have the required).*",
     re.IGNORECASE,
+)
+# The error of a rejected call, a blocked call or a failed child run, up to the point where it begins to quote a verdict or a question.
+_VERDICT = re.compile(
+    r"((?:its only attempt|attempts, the last) with [A-Z_]+|(?:rejected|could not verify) the result of .{1,300}?['\"]"
+    r"|the verifier abstained|the step insists on it|was blocked and did not run|step .{1,300}? asks)(?:[:.] | ['\"]).*",
+    re.DOTALL,
 )
 _NUMBER = re.compile(r"(?<![^\W_])\d+(?:,\d{3})*(?:\.\d+)?(?![^\W_])")
 _MAX_ECHO_CHARS = 300  # a result with more content of its own confirms the values that it shares with the arguments
@@ -52,7 +57,7 @@ def sources_in(calls: Sequence[TracedCall]) -> Iterator[tuple[str, Any]]:
             if isinstance(outcome, str) and outcome.startswith(("{'", "['")):  # a Python repr, in which "\\n" hides the start of a word
                 outcome = outcome.replace("\\n", "\n")
         elif call.error and call.status in ("failed", "blocked", "refused"):
-            outcome = without_hints(without_verdicts(call.error))
+            outcome = without_hints(_VERDICT.sub(r"\1", call.error))
         else:
             continue
         if call.kind == "effect" and call.is_source:

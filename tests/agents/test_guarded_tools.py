@@ -434,7 +434,7 @@ def test_whole_agent_adapter_rejects_a_guard() -> None:
         agents.smolagents(lambda: None, guard=Guard())  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize(("on_undecided", "line"), [("ask", "waits for answer:support"), ("fail", "step 'support' asks")])
+@pytest.mark.parametrize(("on_undecided", "line"), [("ask", "waits for answer:support"), ("fail", "OutputUndecided (step='support')")])
 async def test_log_lines_omit_the_arguments_of_an_approval(on_undecided: Any, line: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
 

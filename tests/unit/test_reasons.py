@@ -129,7 +129,7 @@ async def test_what_a_verifier_says_is_in_event_result_and_ledger(kind: str) -> 
     [
         (
             MockVerifier({"pay": [ErrorType.GOAL_DRIFT]}),
-            "run r failed: MaxRetriesExceeded: step 'pay' failed its only attempt",
+            "run r failed: MaxRetriesExceeded (step='pay', attempts=1, error_type='GOAL_DRIFT')",
         ),
         (LLMVerifier(complete_fn=lambda system, user: "I cannot judge this."), "run r waits for verifier:pay: custom:custom malformed"),
     ],

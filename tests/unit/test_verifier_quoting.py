@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import (
     GroundingVerifier,
     LLMVerifier,
@@ -96,12 +97,26 @@ async def _guarded(ctx: StepContext) -> str:
     return await ctx.once("refund", refund, 98765, guard=guard)
 
 
+async def _rewording(ctx: StepContext) -> str:
+    try:
+        return await _guarded(ctx)
+    except ActionBlocked as blocked:
+        raise RuntimeError(blocked.hint) from None
+
+
+async def _asking_child(ctx: StepContext) -> str:
+    async def inner(ctx: StepContext) -> str:
+        return await ctx.ask("Refund 98765?")
+
+    return str(await ctx.run(Pipeline([inner], "child"), Task("Reply")))
+
+
 async def _parent(ctx: StepContext) -> str:
     return str(await ctx.run(Pipeline([Step("inner", _changing)], "child"), Task("Reply")))
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("fn", [_changing, _insisting, _naming, _calling, _guarded, _parent])
+@pytest.mark.parametrize("fn", [_changing, _insisting, _naming, _calling, _guarded, _parent, _rewording, _asking_child])
 async def test_result_names_the_value_and_log_lines_do_not(fn: Any, on_undecided: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "agentraft_ray")
     value = "Quine" if fn is _naming else "98765"

@@ -151,7 +151,7 @@ class StepCall:
 
     def cancellation(self) -> InnerCall:
         """Return the event that records the cancellation of this call."""
-        return self.traced(InnerCall(b"", "call", "cancelled", self.spec.name, self.spec.arguments, seconds=self.seconds))
+        return self.traced(InnerCall(b"", "call", "cancelled", self.spec.public_name, self.spec.arguments, seconds=self.seconds))
 
     def traced(self, event: InnerCall) -> InnerCall:
         """Return `event` with the fields that the trace shows."""
@@ -196,7 +196,7 @@ class StepCall:
         data, limit = encode_output(output, self.spec.output_type), self.execution.limits.max_payload_bytes
         if len(data) > limit:
             raise PayloadTooLarge(
-                f"the result of {self.spec.name!r} must be at most {limit:,} bytes, got {len(data):,}. "
+                f"the result of {self.spec.public_name!r} must be at most {limit:,} bytes, got {len(data):,}. "
                 "Store it elsewhere and return a reference.",
                 step=self.execution.host.ctx.step_name,
                 size_bytes=len(data),

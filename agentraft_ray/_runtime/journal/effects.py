@@ -133,7 +133,8 @@ class EffectHistory:
         text = f"The step performed {names} earlier, but now takes a different course that skips it. Continue anyway?"
         question_id = digest_of_parts(b"skipped", *(effect.id for effect in skipped))[:16]
         if await request_answer(execution, scope, question_id, Question(text, ("continue", "fail"))) == "fail":
-            raise NonRetryableError(f"the step skipped the effect {names} that it had performed earlier, and a reviewer stopped it")
+            tools = ", ".join(repr(record.public_name) for record in records)
+            raise NonRetryableError(f"the step skipped the effect {tools} that it had performed earlier, and a reviewer stopped it")
         for record in records:
             if self._unrequested.pop(record.id, None) is not None:
                 await execution.request(InnerCall(record.id, "effect", "waived", record.name, record.arguments))
@@ -207,7 +208,9 @@ class EffectCall(_RunOnce):
                     await self.wait_out(result, backoff)
             elif result.is_running:
                 if any(outer is self.history.started.get(self.effect.id) for outer in self.scope.lineage()):
-                    raise NonRetryableError(f"the effect {self.spec.name!r} was requested inside itself. Give each effect its own name.")
+                    raise NonRetryableError(
+                        f"the effect {self.spec.public_name!r} was requested inside itself. Give each effect its own name."
+                    )
                 await self.bridge.on_host(execution.wait_for_others(self.scope, _POLL_S, is_ours=self.effect.id in self.history.started))
             else:
                 record = await self.bridge.on_host(execution.read(result.position))

@@ -286,7 +286,7 @@ class Execution:
             "same arguments each time. Use ctx.now() and ctx.random(), and move other I/O into ctx.call().",
             ctx.run_id,
             ctx.step_name,
-            record.name if record.details is None or record.details.kind in ("tool", "model") else record.details.name,
+            record.public_name,
             extra={"run_id": ctx.run_id},
         )
 
@@ -578,7 +578,7 @@ def _as_reused(record: CallRecorded) -> InnerCall:
         record.id if is_effect else b"",
         record.kind if is_effect else "call",
         "cancelled" if record.stage == "cancelled" else "reused",
-        record.name,
+        record.name if is_effect else record.public_name,
         record.arguments,
         None if record.output is None else record.output.data,
         record.error,

@@ -166,7 +166,7 @@ class StepJournal:
         """Make the call that `scope` identifies, or replay its outcome. Raises CallFailed if the outcome is an error."""
         if effect is None:
             return self._start(StepCall, scope, spec)
-        self._check_unrestricted(f"perform the effect {spec.name!r}")
+        self._check_unrestricted(f"perform the effect {spec.public_name!r}")
         kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
         return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
 
@@ -276,7 +276,7 @@ class _QuestionCall(StepCall):
         return outcome
 
     def cancellation(self) -> InnerCall:
-        return replace(super().cancellation(), id=self._id, kind="question")
+        return replace(super().cancellation(), id=self._id, kind="question", name=self.spec.name)
 
     async def _valid_answer(self) -> str:
         """Return the first valid answer. After an invalid one, the question is asked again with the reason."""

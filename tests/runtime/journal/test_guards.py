@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from agentraft_ray import (
 from agentraft_ray._cli.output import describe_block
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck, decode_record, encode_record
 from agentraft_ray._protocol.state import fold
+from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.client import Client
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, LogCorrupted, NonRetryableError
 from agentraft_ray.guard import SyncGuardTrace
@@ -415,3 +417,56 @@ async def test_function_that_hides_a_checked_argument_is_rejected(wrapper: str, 
     result = await coordinator_for(Step("support", support)).run(TASK)
     assert paid == []
     assert "must receive the arguments that its rules check, got none for ['amount']" in str(result.error)
+
+
+@pytest.mark.parametrize("course", ["skips", "cancels", "overflows"])
+async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(course: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "agentraft_ray")
+    store, has_started, may_end = InMemoryCheckpointStore(), asyncio.Event(), asyncio.Event()
+
+    async def refund() -> str:
+        has_started.set()
+        if course == "cancels":
+            await may_end.wait()
+        return "paid" * (2_000 if course == "overflows" else 1)
+
+    async def support(ctx: StepContext) -> str:
+        if not has_started.is_set():
+            call = asyncio.ensure_future(AgentRun(ctx, "agent", effects=["refund"]).next_turn().tool(0, "refund", {"to": "Quine"}, refund))
+            await has_started.wait()
+            if course == "cancels":
+                call.cancel()
+            await asyncio.wait([call])
+            may_end.set()
+        return await ctx.ask("Continue?")
+
+    async with coordinator_for(Step("support", support), store=store, limits={"max_payload_bytes": 4_096}) as runs:
+        result = await runs.run(TASK)
+        while result.is_parked:
+            await runs.answer(TASK.id, "fail")
+            result = await runs.resume(TASK.id)
+    named_in_spans = [record.name for record in await records_of(store) if isinstance(record, CallRecorded) and record.kind == "call"]
+    assert "'refund'" in caplog.text
+    assert "Quine" not in f"{caplog.text} {named_in_spans}"
+
+
+async def test_changed_rules_apply_after_a_resume_and_not_to_a_forks_receipts() -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+
+    async def support(ctx: StepContext) -> list[str]:
+        first = await shop.request(ctx, 10)
+        await ctx.ask("Continue?")
+        return [first, await shop.request(ctx, 20, "second")]
+
+    async with coordinator_for(Step("support", support), store=store) as coordinator:
+        await coordinator.run(TASK)
+    shop.guard.before(shop.refund, lambda: "Refunds are paused.", name="paused")
+    async with coordinator_for(Step("support", support), store=store) as coordinator:
+        await coordinator.answer(TASK.id, "yes")
+        resumed = await coordinator.resume(TASK.id)
+        fork_id = await coordinator.fork(TASK.id, "support")
+        await coordinator.resume(fork_id)
+        await coordinator.answer(fork_id, "yes")
+        fork = await coordinator.resume(fork_id)
+    assert resumed.output == fork.output == ["paid 10", "paused: Refunds are paused."]
+    assert (shop.paid, len(fork.effects), len(fork.blocked)) == ([10], 1, 1)
