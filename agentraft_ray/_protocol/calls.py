@@ -153,7 +153,7 @@ def _stored_details(run: Run, details: CallDetails) -> CallDetails:
     def stored(payload: Payload | None) -> Payload | None:
         return None if payload is None or payload.data is None else run.stored(run.state.payload_of(payload.data))
 
-    return replace(details, arguments=stored(details.arguments), view=stored(details.view))
+    return replace(details, arguments=stored(details.arguments), view=stored(details.view), actions=stored(details.actions))
 
 
 def await_answers(run: Run, attempt: Attempt) -> None:

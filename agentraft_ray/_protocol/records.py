@@ -282,7 +282,7 @@ class CallDetails(_Value, frozen=True):
         error: The error text. It is also set if a tool returned a result that reports a failure.
         cost: The tokens and money that the call used, without those of the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
-        has_actions: Whether a child run that has ended lists any actions in its result.
+        actions: The effects and blocked calls of a child run that has ended (see `encode_actions`), or None if its result lists none.
     """
 
     kind: TraceKind
@@ -292,7 +292,7 @@ class CallDetails(_Value, frozen=True):
     error: str = ""
     cost: Cost = FREE
     sample: int = 0
-    has_actions: bool = False
+    actions: Payload | None = None
 
 
 class GuardVerdict(_Value, frozen=True):
@@ -404,7 +404,8 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     @property
     def payloads(self) -> list[Payload]:
         """All payloads in this record."""
-        payloads = (self.output,) if self.details is None else (self.output, self.details.arguments, self.details.view)
+        details = self.details
+        payloads = (self.output,) if details is None else (self.output, details.arguments, details.view, details.actions)
         return [payload for payload in payloads if payload is not None]
 
 
@@ -483,6 +484,8 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
         >>> Wait("answer", "support: May I refund 40 EUR?").summary
         'answer:support'
         """
+        if self.kind == "verifier":  # the step and the kind of fault; its message can quote a model's reply
+            return ": ".join(str(self).split(": ")[:2])
         if self.kind not in ("approval", "answer", "outage"):
             return str(self)
         return f"{self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"

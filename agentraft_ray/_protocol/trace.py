@@ -61,7 +61,7 @@ def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
     details = record.details
     if details is None:
         return None
-    digests = [_digest_of(payload) for payload in (details.arguments, record.output, details.view)]
+    digests = [_digest_of(payload) for payload in (details.arguments, record.output, details.view, details.actions)]
     error = record.error and record.error.message
     content = (details.kind, details.name, status_of(record), record.arguments, digests, error, details.error, record.is_generated)
     effect_id = record.id if record.kind in ("effect", "run") else b""

@@ -13,7 +13,7 @@ from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.records import CallRecorded, Payload, decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
-from agentraft_ray._runtime.journal.recording import decode_view
+from agentraft_ray._runtime.journal.recording import decode_actions, decode_view
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint._log_reader import read_blob, read_records
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
@@ -37,7 +37,13 @@ class TracePlace(NamedTuple):
 
 def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
     """Return the trace that consists of `records`, which are in log order and include their blobs."""
-    return tuple(traced_call(records[place.record], place.depth, is_repeat=place.is_repeat) for place in trace_order(records))
+    calls: list[TracedCall] = []
+    for place in trace_order(records):
+        record = records[place.record]
+        calls.append(traced_call(record, place.depth, is_repeat=place.is_repeat))
+        if record.details is not None and record.details.actions is not None:
+            calls += decode_actions(_data(record.details.actions), place.depth + 1)
+    return tuple(calls)
 
 
 def trace_order(records: Sequence[CallRecorded]) -> list[TracePlace]:
@@ -162,7 +168,7 @@ class CallReader:
             step = state.plan.name(record.step)
             if record.kind == "effect":
                 actions.append(_action(record, self._run_id, step))
-            elif record.details.has_actions or record.name in children:
+            elif record.details.actions is not None or record.name in children:
                 children[record.name] = step
         return _OwnActions(state.head, actions, children)
 
@@ -216,7 +222,7 @@ class CallReader:
         details = record.details
         if details is not None:
             arguments, view = await self._loaded(details.arguments, position), await self._loaded(details.view, position)
-            details = replace(details, arguments=arguments, view=view)
+            details = replace(details, arguments=arguments, view=view, actions=await self._loaded(details.actions, position))
         return replace(record, output=await self._loaded(record.output, position), details=details)
 
     async def _loaded(self, payload: Payload | None, position: int) -> Payload | None:

@@ -191,7 +191,7 @@ class _StepLog(Attempts):
                 self._checks[record.id] = check
             check = check or self._checks.get(record.id)
         if record.details is not None:
-            details = msgspec.structs.replace(record.details, arguments=None, view=None)
+            details = msgspec.structs.replace(record.details, arguments=None, view=None, actions=None)
             self.calls[position] = msgspec.structs.replace(record, output=None, state=None, details=details, check=check)
 
 

@@ -142,6 +142,7 @@ async def test_a_program_that_logs_warnings_hears_of_runs_that_fail_or_wait_for_
         pipeline = Pipeline([Step("pay", lambda ctx: 1)])
         await wrap(pipeline, verifier=verifier, store="memory", max_retries=0, limits=NO_DELAY).run(Task("t", id="r"))
     assert said in caplog.text
+    assert "I cannot judge" not in caplog.text
 
 
 async def test_an_approver_sees_why_an_output_passed_and_the_commit_keeps_it() -> None:

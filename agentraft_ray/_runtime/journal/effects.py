@@ -18,6 +18,7 @@ from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Q
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
+from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._runtime.sanitize import described
@@ -171,7 +172,7 @@ class _RunOnce(StepCall):
         outcome = CallOutcome.of(record)
         outcome = outcome if record.path == self.scope.path else outcome._replace(state=None)
         if self.details is not None and record.details is not None:
-            self.details = replace(self.details, view=record.details.view, error=record.details.error)
+            self.details = replace(self.details, view=record.details.view, error=record.details.error, actions=record.details.actions)
         if record.is_generated:
             self.scope.mark_generated()
         await self.deliver(self.event("reused", outcome))
@@ -294,7 +295,7 @@ class EffectCall(_RunOnce):
         try:
             return super().encode(output)
         except Exception as error:
-            message = f"the effect {self.spec.name!r} has happened, but its result cannot be stored: {described(error)}"
+            message = f"the effect {self.spec.public_name!r} has happened, but its result cannot be stored: {described(error)}"
             raise EffectResultLost(message) from error
 
     def failed(self, error: Exception) -> CallOutcome:
@@ -371,5 +372,6 @@ class ChildCall(_RunOnce):
         self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
-        self.details = self.details and replace(self.details, has_actions=bool(result.effects or result.blocked))
+        actions = encode_actions([*result.effects, *result.blocked], execution.limits.max_payload_bytes)
+        self.details = self.details and replace(self.details, actions=actions)
         return result

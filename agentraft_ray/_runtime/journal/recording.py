@@ -6,7 +6,7 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +17,7 @@ from agentraft_ray._protocol.records import Payload
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.errors import OutputNotEncodable
-from agentraft_ray.trace import Redact, TraceKind
+from agentraft_ray.trace import Action, BlockedAction, Redact, TracedCall, TraceKind
 
 __all__ = [
     "REDACTED",
@@ -26,7 +26,9 @@ __all__ = [
     "ToolReport",
     "TraceSpec",
     "bound_arguments",
+    "decode_actions",
     "decode_view",
+    "encode_actions",
     "encode_leniently",
     "encode_view",
     "payload_of",
@@ -41,6 +43,7 @@ REDACTED = "[redacted]"
 _MAX_DEPTH = 20  # of the search for the parts of a value that cannot be encoded
 _MIN_SHARED_CHARS = 16  # a reference to a shorter text saves nothing
 _MAX_SHARED_TEXTS = 64  # each one costs a search of the output
+_ACTION_FIELDS = ("kind", "name", "arguments", "result", "status", "error", "is_generated", "started_at", "seconds")
 _PIECES = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]])
 
 
@@ -159,6 +162,23 @@ def encode_leniently(value: Any, max_bytes: int) -> bytes:
     """Encode a value that is recorded but never replayed. Parts that are not data, or the whole if it is too large, become a note."""
     data = _encode(value)
     return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
+
+
+def encode_actions(actions: Sequence[Action], max_bytes: int) -> Payload | None:
+    """Encode the actions of a child run for the trace of its parent. If they are too large, their arguments and results are omitted."""
+    if not actions:
+        return None
+    happened = (action for action in actions if not (isinstance(action, BlockedAction) and action.is_shadow))
+    calls = [{name: getattr(action, name) for name in _ACTION_FIELDS} for action in sorted(happened, key=lambda one: one.started_at)]
+    data = _encode(calls)
+    if len(data) > max_bytes:
+        data = _encode([{name: call[name] for name in ("kind", "name", "status")} for call in calls])
+    return payload_of(data)
+
+
+def decode_actions(data: bytes, depth: int) -> list[TracedCall]:
+    """Return the calls that `encode_actions` encoded."""
+    return [TracedCall(**call, depth=depth) for call in decode_output(data)]
 
 
 def encode_view(view: Any, output: bytes) -> Payload | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import pickle
 from functools import partial
 from typing import Any
 
@@ -448,6 +449,73 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(course: 
     named_in_spans = [record.name for record in await records_of(store) if isinstance(record, CallRecorded) and record.kind == "call"]
     assert "'refund'" in caplog.text
     assert "Quine" not in f"{caplog.text} {named_in_spans}"
+
+
+@pytest.mark.parametrize("receipt_chars", [1, 200_000])
+async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: int) -> None:
+    shop, traces = Shop(), list[Any]()
+
+    async def child(ctx: StepContext) -> str:
+        await shop.request(ctx, 150)
+        await shop.request(ctx, 100)
+        await ctx.once("mail", lambda: "x" * receipt_chars)
+        return "Refunded."
+
+    async def parent(ctx: StepContext) -> str:
+        await ctx.run(Pipeline([child], "refunds"), Task("Refund"))
+        return "Done."
+
+    def verify(request: VerifyInput) -> bool:
+        traces.append([(call.name, call.depth, call.status, call.arguments.get("amount")) for call in request.calls])
+        return len(traces) > 1
+
+    async with coordinator_for(Step("parent", parent, verifier=CallableVerifier(verify))) as coordinator:
+        await coordinator.run(TASK)
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, "parent"))
+    inner = [("refund", 1, "blocked", 150), ("refund", 1, "succeeded", 100), ("mail", 1, "succeeded", None)]
+    assert traces[0] == traces[-1] == [("refunds", 0, "succeeded", None), *inner]
+    assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2)
+
+
+async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() -> None:
+    guard, store = Guard(), InMemoryCheckpointStore()
+
+    async def mail(to: str, card: str) -> str:
+        return "sent"
+
+    guard.before(mail, lambda trace, to: trace.read(str, to) == "Quine" or f"{to} is unknown.")
+
+    async def child(ctx: StepContext) -> str:
+        with pytest.raises(ActionBlocked):
+            await ctx.once("mail", mail, "Tarski" * 20_000, "4111-1111", guard=guard)
+        return await ctx.once("mail", mail, "Quine", "4111-1111", guard=guard)
+
+    async def parent(ctx: StepContext) -> str:
+        return str(await ctx.run(Pipeline([child], "mails"), Task("Mail")))
+
+    def redact(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        return {key: "***" if key == "card" else value for key, value in arguments.items()}
+
+    async with coordinator_for(parent, store=store, redact=redact, encryption_key=bytes(range(32))) as coordinator:
+        result = await coordinator.run(TASK)
+        calls = await coordinator.client.trace(TASK.id, "parent")
+    assert [call.arguments["card"] for call in (*result.blocked, *result.effects, *calls[1:])] == ["***"] * 4
+    stored = pickle.dumps(store.table)
+    assert [text for text in (b"Quine", b"Tarski", b"4111-1111") if text in stored] == []
+
+
+@pytest.mark.parametrize(("new_keys", "expected"), [(False, "paid 60"), (True, BLOCKED)])
+async def test_fork_of_an_interrupted_keyed_effect_keeps_its_verdicts_only_with_its_key(new_keys: bool, expected: str) -> None:
+    shop = Shop()
+    shop.errors = [HttpError(504) for _ in range(100)]
+    async with coordinator_for(shop.step(60, keyed=True), limits={"outage_retry_s": 0.01}, outage_timeout_s=0) as coordinator:
+        assert not (await coordinator.run(TASK)).success
+        shop.errors, shop.total = [], 0
+        fork_id = await coordinator.fork(TASK.id, "support", new_keys=new_keys)
+        assert (await coordinator.resume(fork_id)).output == [expected]
+        again = await coordinator.fork(fork_id, "support", new_keys=new_keys)
+        assert (await coordinator.resume(again)).output == [expected]
+        assert (await coordinator.client.audit(again)).problems == ()
 
 
 async def test_changed_rules_apply_after_a_resume_and_not_to_a_forks_receipts() -> None:
