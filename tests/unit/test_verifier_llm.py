@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import re
+import sys
 import threading
 
 import pytest
@@ -235,7 +236,7 @@ async def test_a_key_in_an_exception_is_masked():
 
 
 async def test_a_missing_package_is_a_fault_that_says_what_to_install(monkeypatch):
-    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    monkeypatch.setitem(sys.modules, "anthropic", None)  # only this package: other lookups are cached for the whole process
     verdict = await LLMVerifier.anthropic().verify(request())
     assert verdict.kind is VerdictKind.FAULT
     assert "agentraft-ray[anthropic]" in verdict.reasoning
