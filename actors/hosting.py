@@ -363,7 +363,7 @@ class RequestActor(ControlledActor):
         if len(client_queue.open) >= REQUESTS_MAX:
             client_queue.put(Returning(ticket))
             return
-        definition = self._definition_of(ask)
+        definition = self._definitions.get(ask.definition)
         if definition is None:
             client_queue.put(DefinitionMissing(ticket))
             return
@@ -373,10 +373,6 @@ class RequestActor(ControlledActor):
             return
         client_queue.open[ticket] = request
         self._jobs.add(request)
-
-    def _definition_of(self, ask: Any) -> Any:
-        """What this process must know to do a request; None if it does not."""
-        return self._definitions.get(ask.definition)
 
     def _cancel(self, client: str, tickets: list[int]) -> None:
         client_queue = self._server.known(client)

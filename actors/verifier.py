@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import itertools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
@@ -21,98 +19,20 @@ from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray._runtime.sanitize import checked_verdict, described
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
-from agentraft_ray.actors.control import Figures
+from agentraft_ray.actors.fleet.member import FleetMember
+from agentraft_ray.actors.fleet.messages import FleetCommand, FleetUpdate
 from agentraft_ray.actors.hosting import LoadDefinition, LoggedOutputs, OpenStore, Request, RequestActor
-from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, Score, Scored, VerdictRequest, decode, encode
+from agentraft_ray.actors.rpc.messages import Answered, Loaded, Reply, Returning, VerdictRequest, decode, encode
 from agentraft_ray.actors.rpc.peer import Peer
-from agentraft_ray.actors.rpc.pool import AnyRequest, Pool
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
-from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
+from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.errors import StoreUnavailable
-from agentraft_ray.taxonomy import FREE, FaultKind, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput
-from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
-__all__ = ["ClusterEngines", "VerifierActor", "VerifierSettings"]
-
-_LOSSES_MAX = 3  # of one request, with as many engines that were lost; then it is the request that must not be sent again
-_SOURCE = "vllm"
-
-
-class ClusterEngines:
-    """See `verifier.vllm.settings.Engines`. Belongs to one event loop. `client` = the incarnation of its process; each model has `count`
-    engine actors, which share its requests. A request whose engine is lost is sent again: scoring has no effects."""
-
-    def __init__(self, client: str, deployment: str, count: int, peer: Callable[[str], Peer], timings: Timings | None = None) -> None:
-        self._client = client
-        self._deployment = deployment
-        self._count = count
-        self._peer = peer
-        self._pace = timings
-        self._pools: dict[EngineSettings, Pool] = {}
-        self._tickets = itertools.count(1)
-        self._waiting: dict[int, asyncio.Future[Scores | VerifierFault]] = {}
-        self._losses: dict[int, int] = {}
-
-    @property
-    def wanted(self) -> tuple[EngineSettings, ...]:
-        """The engines that were asked for."""
-        return tuple(self._pools)
-
-    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
-        """See `Engines.score`."""
-        pool = self._pools.get(settings) or self._pools.setdefault(settings, self._pool(settings))
-        ticket = next(self._tickets)
-        future: asyncio.Future[Scores | VerifierFault] = asyncio.get_running_loop().create_future()
-        self._waiting[ticket] = future
-        pool.send(Score(ticket, list(texts)))
-        try:
-            return await future
-        except asyncio.CancelledError:
-            pool.cancel(ticket)
-            raise
-        finally:
-            self._waiting.pop(ticket, None)
-            self._losses.pop(ticket, None)
-
-    def want(self, settings: EngineSettings) -> None:
-        """An engine with these settings will be asked."""
-        if settings not in self._pools:
-            self._pools[settings] = self._pool(settings)
-
-    def _pool(self, settings: EngineSettings) -> Pool:
-        peers = [self._peer(names.engine(self._deployment, settings.key, number)) for number in range(self._count)]
-
-        def lost(requests: Sequence[AnyRequest]) -> None:
-            self._lost(pool, requests)
-
-        pool = Pool(self._client, peers, lambda _: None, self._replied, lost, timings=self._pace)
-        return pool
-
-    def _replied(self, replies: Sequence[Reply]) -> None:
-        for reply in replies:
-            if isinstance(reply, Scored):  # any other one is about a request that was cancelled meanwhile
-                self._settle(reply.ticket, reply.scores or reply.fault or VerifierFault(FaultKind.OTHER, "an empty answer", _SOURCE))
-
-    def _lost(self, pool: Pool, requests: Sequence[AnyRequest]) -> None:
-        for request in requests:
-            losses = self._losses[request.ticket] = self._losses.get(request.ticket, 0) + 1
-            if request.ticket not in self._waiting:
-                self._losses.pop(request.ticket, None)
-            elif losses < _LOSSES_MAX:
-                pool.send(request)
-            else:
-                why = f"{losses} engines were lost while they worked on it"
-                self._settle(request.ticket, VerifierFault(FaultKind.SERVER_ERROR, why, _SOURCE))
-
-    def _settle(self, ticket: int, answer: Scores | VerifierFault) -> None:
-        future = self._waiting.get(ticket)
-        if future is not None and not future.done():
-            future.set_result(answer)
-
+__all__ = ["VerifierActor", "VerifierSettings"]
 
 _SUSPECT = Payload(b"", 0, None)  # its commit says which output it is
 _GRACE_S = 0.25  # a verifier that keeps its own deadline returns its own verdict, with its cost
@@ -121,16 +41,15 @@ _GRACE_S = 0.25  # a verifier that keeps its own deadline returns its own verdic
 class VerifierSettings(msgspec.Struct, frozen=True):
     """How a verifier is made; `slots` = verdicts at a time, without those that wait for a provider; the others as for a worker.
 
-    `breaker` = the name of the breaker actor; without one, this process has its own breakers for providers. `deployment` and `engines`: the
-    models of verifiers are served by so many engine actors each, of that deployment; without it, engines are children of this process.
+    `breaker` = the name of the breaker actor; without one, this process has its own breakers for providers. With `has_fleet`, models
+    are served by engine actors; otherwise by child processes of this one.
     """
 
     store: bytes | None = None
     slots: int | None = 256
     encryption_key: bytes | None = None
     breaker: str = ""
-    deployment: str = ""
-    engines: int = 1
+    has_fleet: bool = False
 
 
 class VerifierActor(RequestActor):
@@ -161,7 +80,7 @@ class VerifierActor(RequestActor):
         self._jobs.on_full = partial(ThrottledWarning().log, message, chosen.slots)
         self._chosen = chosen
         self._peer = peer or ray_peer
-        self._engines: ClusterEngines | None = None
+        self._fleet = FleetMember(self._peer)
         self._pace = timings
         self._connections: ProviderConnections | None = None
 
@@ -198,29 +117,25 @@ class VerifierActor(RequestActor):
                 guard = ClusterGuard(self._peer(self._chosen.breaker), f"verifier.{self.incarnation}", timings=self._pace)
             else:
                 guard = ProcessGuard()
-            self._connections = ProviderConnections(guard, self._to_engines())
+            self._connections = ProviderConnections(guard, self._fleet if self._chosen.has_fleet else None)
         return self._connections
 
-    def _to_engines(self) -> ClusterEngines | None:
-        """The engine actors of the cluster; None if this process has its own engines."""
-        chosen = self._chosen
-        if self._engines is None and chosen.deployment:
-            self._engines = ClusterEngines(f"verifier.{self.incarnation}", chosen.deployment, chosen.engines, self._peer)
-        return self._engines
-
     async def load(self, definition: bytes) -> bytes:
-        """See `RequestActor.load`; also records which engines its verifier will ask."""
+        """See `RequestActor.load`. Also records the models that the pipeline's verifiers need."""
         loaded = await super().load(definition)
-        engines = self._to_engines()
-        compiled = self._definitions.get(decode(loaded, Loaded).identity)
-        if engines is not None and compiled is not None:
-            for settings in compiled.engines:
-                engines.want(settings)
+        if compiled := self._definitions.get(decode(loaded, Loaded).identity):
+            self._fleet.require(compiled.engines)
         return loaded
 
-    def _figures(self) -> Figures:
-        wanted = self._engines.wanted if self._engines is not None else ()
-        return super()._figures() | {"engines_wanted": base64.b64encode(encode(wanted)).decode() if wanted else ""}
+    async def exchange_fleet(self, update: bytes) -> bytes:
+        """Answer the controller's `FleetUpdate` with a `FleetReport`."""
+        self.at_work()
+        return encode(self._fleet.exchange(decode(update, FleetUpdate)))
+
+    async def forward_fleet_command(self, command: bytes) -> bytes:
+        """Answer the `FleetCommand` of a program that joined the cluster with the controller's `CommandReply`."""
+        self.at_work()
+        return encode(await self._fleet.forward(decode(command, FleetCommand)))
 
     def waits(self, request: Request) -> None:
         """This limits the time of a verdict, whatever the verifier does; most rules return sooner."""

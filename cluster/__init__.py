@@ -10,15 +10,18 @@ from agentraft_ray.extras import require_extra
 
 if TYPE_CHECKING:
     from agentraft_ray.cluster._cluster import Cluster
+    from agentraft_ray.cluster._fleet import Fleet, FleetStatus
     from agentraft_ray.cluster._progress import Progress
     from agentraft_ray.cluster._results import Results
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["Cluster", "ClusterSettings", "Progress", "Results"]
+__all__ = ["Cluster", "ClusterSettings", "Fleet", "FleetStatus", "Progress", "Results"]
 
 _FILES = {
     "Cluster": "_cluster",
     "ClusterSettings": "_settings",
+    "Fleet": "_fleet",
+    "FleetStatus": "_fleet",
     "Progress": "_progress",
     "Results": "_results",
 }

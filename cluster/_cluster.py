@@ -19,6 +19,7 @@ from agentraft_ray._runtime.observers import EventHook
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
+from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.client._client import Client
@@ -27,6 +28,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
 from agentraft_ray.cluster._deployment import Deployment, NameTaken, coordinator_settings
+from agentraft_ray.cluster._fleet import Fleet
 from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
 from agentraft_ray.cluster._settings import ClusterOptions, settings_of
@@ -206,7 +208,7 @@ class Cluster(ClusterClient):
         self._definitions[compiled.plan.fingerprint] = definition
         if self._deployed is not None:
             await self._deployed.make_groups(compiled)
-            await self._deployed.make_engines(compiled)
+            await self._deployed.fleet.require(compiled.engines)
         else:
             await self._tell_what_waits(compiled)
         return self._coordinator(compiled, on_event)
@@ -268,6 +270,11 @@ class Cluster(ClusterClient):
         """The figures of every actor that answers, by its name."""
         return self.background.run(self._stats())
 
+    @property
+    def fleet(self) -> Fleet:
+        """The model servers and deployed verifiers of this cluster."""
+        return Fleet(lambda command: self.background.run(self._execute_in_fleet(command)))
+
     # --- on the cluster's loop -------------------------------------------------------------------------------------------------
 
     def _without_hook(self, pipeline: Pipeline | str | Coordinator, settings: PolicyOptions) -> Coordinator:
@@ -294,6 +301,13 @@ class Cluster(ClusterClient):
                 f"run {run_id}: its pipeline travelled by value; follow it from a program that has the pipeline", run_id=run_id
             )
         return await self._hosted(known, None)
+
+    async def _execute_in_fleet(self, command: FleetCommand) -> CommandReply:
+        if self._deployed is not None:
+            return await self._deployed.fleet.execute(command)
+        data = await self._peer(self._spec.verifiers[0]).call("forward_fleet_command", encode(command))
+        reply: CommandReply = decode(data, CommandReply)
+        return reply
 
     async def _stats(self) -> dict[str, dict[str, Any]]:
         found: dict[str, dict[str, Any]] = {}

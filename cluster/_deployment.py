@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import binascii
 import contextlib
 import logging
 import math
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import msgspec
 
@@ -25,17 +23,17 @@ from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.control import Observing, RayMeter
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names, ray_calls
-from agentraft_ray.actors.rpc.messages import EngineState, Pong, decode, encode
+from agentraft_ray.actors.rpc.messages import Pong, decode, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.actors.rpc.tls import CertificateAuthority
 from agentraft_ray.actors.supervisor import ChildSpec, Supervisor, SupervisorEvent
 from agentraft_ray.actors.verifier import VerifierSettings
-from agentraft_ray.actors.vllm import VLLMSettings
 from agentraft_ray.actors.wiring import cluster_store
 from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._autoscaler import Figures, Groups
+from agentraft_ray.cluster._fleet_controller import FleetController
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import limits_of, store_spec_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
@@ -43,7 +41,7 @@ from agentraft_ray.pipeline import Step
 from agentraft_ray.telemetry.metrics import RESTARTS
 from agentraft_ray.verifier.vllm._settings import EngineSettings
 
-__all__ = ["Deployment", "EngineActors", "NameTaken", "Placement", "RayActorFactory", "coordinator_settings", "wanted_in"]
+__all__ = ["Deployment", "NameTaken", "Placement", "RayActorFactory", "coordinator_settings"]
 
 
 _CALL_S = 5.0
@@ -106,9 +104,12 @@ class RayActorFactory:
 
     async def poll_stats(self, name: str) -> Figures | None:
         """Return the result of `stats` over a direct connection. That is much cheaper, but needs the actor's work loop."""
-        peer = self._direct_peers.get(name) or self._direct_peers.setdefault(name, ray_calls.RayPeer(name, direct={"stats"}))
-        found: Figures | None = await _call_or_none(peer, "stats")
+        found: Figures | None = await _call_or_none(self.direct_peer(name), "stats")
         return found
+
+    def direct_peer(self, name: str) -> ray_calls.RayPeer:
+        """Return a peer that calls `stats` over its direct connection too."""
+        return self._direct_peers.get(name) or self._direct_peers.setdefault(name, ray_calls.RayPeer(name, direct={"stats"}))
 
     async def wait_for_change(self, timeout_s: float) -> None:
         """See `ActorFactory.wait_for_change`."""
@@ -184,6 +185,7 @@ class RayActorFactory:
         self.places.pop(name, None)
         self._handles.pop(name, None)
         self._peers.pop(name, None)
+        self._direct_peers.pop(name, None)
 
     async def _call(self, name: str, method: str) -> Any:
         return await _call_or_none(self._peer(name), method)
@@ -198,122 +200,6 @@ async def _call_or_none(peer: ray_calls.RayPeer, method: str) -> Any:
             return await peer.call(method)
     except (PeerLost, TimeoutError):
         return None
-
-
-_EVERY_S = 1.0
-_ASK_S = 5.0  # an actor that has not answered for so long has not started
-
-
-class EngineOperations(Protocol):
-    """The operations on engine actors; implemented on Ray below."""
-
-    async def start_engine(self, name: str, settings: EngineSettings) -> None:
-        """Start an engine actor; it may take its time to come."""
-
-    async def engine_state(self, name: str, wait_s: float) -> bytes | None:
-        """An encoded `EngineState`, None if the actor does not answer; at the latest after `wait_s`."""
-
-    async def figures(self, name: str) -> Figures | None:
-        """What a verifier counts; None if it does not answer."""
-
-    async def stop_actor(self, name: str) -> None:
-        """End an engine actor."""
-
-
-class EngineActors:
-    """Each model has `count` engine actors, which stay until the cluster ends.
-
-    A program that wraps a pipeline here waits until they have started; what came another way (by a program that joined, by `resume_all`)
-    shows in the figures of the `verifiers`, and is started when it does.
-    """
-
-    def __init__(
-        self,
-        deployment: str,
-        verifiers: Sequence[str],
-        operations: EngineOperations,
-        *,
-        count: int,
-        sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
-    ) -> None:
-        self._deployment = deployment
-        self._verifiers = list(verifiers)
-        self._operations = operations
-        self._count = count
-        self._sleep = sleep
-        self._names: dict[EngineSettings, list[str]] = {}
-        self._turn = asyncio.Lock()
-
-    @property
-    def names(self) -> list[str]:
-        """All engine actors."""
-        return [name for some in self._names.values() for name in some]
-
-    async def make(self, wanted: Sequence[EngineSettings]) -> None:
-        """Start the engines that are not there; returns when all of these are ready. Raises InvalidConfig with why one is not."""
-        new = [settings for settings in wanted if settings not in self._names]
-        await self._start_engines(wanted)
-        try:
-            await asyncio.gather(*(self._started(name, settings) for settings in wanted for name in self._names[settings]))
-        except InvalidConfig:
-            for settings in new:
-                for name in self._names.pop(settings, ()):
-                    await self._operations.stop_actor(name)
-            raise
-
-    async def run(self) -> None:
-        """Start the engines that verifiers ask for, until cancelled."""
-        while True:
-            await self._sleep(_EVERY_S)
-            try:
-                await self.look()
-            except AgentRaftError as error:
-                _log.warning("the engines that verifiers need are not known now: %s", error)
-
-    async def look(self) -> None:
-        """One round: ask the verifiers which engines they want."""
-        for name in self._verifiers:
-            found = wanted_in(await self._operations.figures(name))
-            new = [settings for settings in found if settings not in self._names]
-            if new:
-                _log.info("%s asks for the engine of %s", name, ", ".join(one.model for one in new))
-                await self._start_engines(new)
-
-    async def _start_engines(self, wanted: Sequence[EngineSettings]) -> None:
-        async with self._turn:
-            for settings in wanted:
-                if settings not in self._names:
-                    made = [names.engine(self._deployment, settings.key, number) for number in range(self._count)]
-                    self._names[settings] = made
-                    for name in made:
-                        await self._operations.start_engine(name, settings)
-
-    async def _started(self, name: str, settings: EngineSettings) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + settings.startup_timeout_s
-        answered = False
-        while (left_s := deadline - loop.time()) > 0:
-            found = await self._operations.engine_state(name, min(left_s, _ASK_S))
-            state: EngineState | None = None if found is None else decode(found, EngineState)
-            if state is not None and state.fault is not None:
-                raise InvalidConfig(f"no engine for the verifier: {state.fault.message}")
-            if state is not None and state.engine:
-                _log.info("%s serves %s with %s", name, settings.model, state.engine)
-                return
-            answered = answered or state is not None
-            await self._sleep(_EVERY_S / 4)
-        why = "its engine is still loading" if answered else "Ray has not started it; it may lack the CPUs or GPUs: see `ray status`"
-        raise InvalidConfig(f"the engine actor {name} for {settings.model} was not ready within {settings.startup_timeout_s:g} s: {why}")
-
-
-def wanted_in(figures: Figures | None) -> list[EngineSettings]:
-    """The engines that the figures of a verifier ask for."""
-    encoded = str((figures or {}).get("engines_wanted", ""))
-    try:
-        found: list[EngineSettings] = decode(base64.b64decode(encoded), list[EngineSettings]) if encoded else []
-    except (binascii.Error, ValueError, msgspec.MsgspecError):
-        return []
-    return found
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -363,7 +249,7 @@ class Deployment:
             settings.name, spec.groups[""], coordinators, self,
             count_min=settings.group_workers, max_count=settings.max_group_count, idle_s=settings.group_idle_s,
         )  # fmt: skip
-        self._engines = EngineActors(settings.name, spec.verifiers, self, count=settings.engines)
+        self.fleet = FleetController(settings.name, spec.verifiers, self)
         self._supervisor = Supervisor(self._actor_factory, self._children(), self._report)
         self._is_ending = False
         self._has_silent = False  # some actors did not answer at the end, so it is unknown when they have ended
@@ -381,7 +267,7 @@ class Deployment:
         except TimeoutError:
             await self._refuse_missing(list(self._actor_factory.places))
         await self._refuse_missing(list(self._actor_factory.places))
-        runs = {"supervisor": self._supervisor.run(), "groups": self._groups.run(), "engines": self._engines.run()}
+        runs = {"supervisor": self._supervisor.run(), "groups": self._groups.run(), "fleet": self.fleet.run()}
         self._watches += [loop.create_task(run, name=name) for name, run in runs.items()]
 
     async def make_groups(self, compiled: CompiledPipeline) -> None:
@@ -390,10 +276,6 @@ class Deployment:
         Raises InvalidConfig where these do not start in time.
         """
         await self._groups.make(list(compiled.pipeline.block), self._has_started)
-
-    async def make_engines(self, compiled: CompiledPipeline) -> None:
-        """Start the engines of the models that a pipeline's verifier asks; returns when they have. Raises InvalidConfig."""
-        await self._engines.make(compiled.engines)
 
     async def _has_started(self, step: Step, workers: list[str]) -> None:
         missing = ray_session.missing_resources(step)
@@ -423,9 +305,9 @@ class Deployment:
         return await self._actor_factory.ping(name) is not None
 
     async def figures(self, name: str) -> Figures | None:
-        """See `ActorOperations.figures`. Coordinators and verifiers are polled every second, even when the cluster is idle."""
+        """See `ActorOperations.figures`. Coordinators are polled every second, even when the cluster is idle."""
         place = self._actor_factory.places.get(name)
-        if place is not None and place.role in {"coordinator", "verifier"}:
+        if place is not None and place.role == "coordinator":
             return await self._actor_factory.poll_stats(name)
         return await self._actor_factory.stats(name)  # steps may block a worker's loop
 
@@ -433,22 +315,17 @@ class Deployment:
         """See `ActorOperations.tell`."""
         return all(await asyncio.gather(*(self._configure(index, groups) for index in range(self._spec.coordinators))))
 
-    # --- what `EngineActors` has done -------------------------------------------------------------------------------------------
+    # --- operations of the fleet controller ------------------------------------------------------------------------------------
 
     async def start_engine(self, name: str, settings: EngineSettings) -> None:
-        """See `EngineOperations.start_engine`."""
-        args = (encode(VLLMSettings(settings)),)
-        gpus = settings.tensor_parallel if ray_session.has_gpus(settings.tensor_parallel) else 0
+        """See `FleetOperations.start_engine`."""
+        args = (encode(settings),)
+        gpus = settings.gpus if await runtime_threads.run(ray_session.has_gpus, settings.whole_gpus) else 0
         await self._supervisor.add(self._child(name, Placement("vllm", lambda: args, self._settings.engine_cpus, gpus)))
 
-    async def engine_state(self, name: str, wait_s: float) -> bytes | None:
-        """See `EngineOperations.engine_state`."""
-        try:
-            async with asyncio.timeout(wait_s + _POLL_S):
-                found: bytes = await ray_calls.RayPeer(name).call("ready", wait_s)
-        except (PeerLost, TimeoutError):
-            return None
-        return found
+    async def call_actor(self, name: str, method: str, *args: Any) -> Any:
+        """See `FleetOperations.call_actor`."""
+        return await self._actor_factory.direct_peer(name).call(method, *args)
 
     async def _configure(self, index: int, groups: Mapping[str, list[str]]) -> bool:
         """Tell a coordinator the workers of each group; whether it has confirmed."""
@@ -472,7 +349,7 @@ class Deployment:
         silent = [name for name, pong in zip(actors, pongs, strict=True) if pong is None]
         self._has_silent = not all([await self._actor_factory.is_gone(name) for name in silent])
         await asyncio.gather(*(self._actor_factory.flush(name) for name in actors if name not in silent))
-        await asyncio.gather(*(self._end_engine(name) for name in self._engines.names))
+        await asyncio.gather(*(self._end_engine(name) for name in self.fleet.replica_names))
         await self._supervisor.stop()
         if self._spec.store.kind == "embedded":  # its server ends with its last user, so these must have ended before we disconnect
             await _until_gone([pong.pid for pong in pongs if pong is not None])
@@ -511,9 +388,7 @@ class Deployment:
             self._child(names.breaker(name), Placement("breaker", lambda: breaker, node_id=here)),
         ]
         workers = [self._worker(worker, "") for worker in spec.groups[""]]
-        judge = (
-            encode(VerifierSettings(store, encryption_key=key, breaker=names.breaker(name), deployment=name, engines=settings.engines)),
-        )
+        judge = (encode(VerifierSettings(store, encryption_key=key, breaker=names.breaker(name), has_fleet=True)),)
         verifiers = [self._child(one, Placement("verifier", lambda: judge, settings.verifier_cpus)) for one in spec.verifiers]
         # Those that come first are spread best. Verifiers matter more, but workers must not lose their room to them.
         verifiers_first = len(verifiers) > 1 and ray_session.may_place_verifiers_first(settings)

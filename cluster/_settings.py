@@ -138,7 +138,6 @@ class ClusterSettings(LayeredSettings):
     group_idle_s: float = Field(60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped.")
     verifiers: int | None = Field(None, ge=1, description="The number of verifier actors. Defaults to 1, or 2 on several nodes.")
     verifier_cpus: float = Field(0.1, ge=0, description="The CPUs that each verifier actor reserves.")
-    engines: int = Field(1, ge=1, description="The number of vLLM engine actors for each self-hosted model.")
     engine_cpus: float = Field(0.5, ge=0, description="The CPUs that each engine reserves. Without a GPU, also its number of threads.")
     store: str = Field("embedded", description="'embedded' (a server on this machine), or the URL of a Redis or Valkey server.")
     directory: Path | None = Field(None, description="The data directory of the embedded store. Defaults to AGENTRAFT_HOME or .agentraft.")
@@ -220,7 +219,6 @@ class ClusterOptions(TypedDict, total=False):
     group_idle_s: float
     verifiers: int | None
     verifier_cpus: float
-    engines: int
     engine_cpus: float
     store: str
     directory: Path | str | None

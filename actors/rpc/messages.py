@@ -26,8 +26,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.result import RunResult, StepRun, standing_of
-from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
-from agentraft_ray.verifier.vllm._settings import Scores
+from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
     "COORDINATOR_FULL",
@@ -35,7 +34,6 @@ __all__ = [
     "UNKNOWN_DEFINITION",
     "Answered",
     "DefinitionMissing",
-    "EngineState",
     "EventNotification",
     "Failed",
     "Loaded",
@@ -46,8 +44,6 @@ __all__ = [
     "ReplyBatch",
     "Returning",
     "RunSubmission",
-    "Score",
-    "Scored",
     "StepRequest",
     "StepWaits",
     "SubmissionAccepted",
@@ -94,14 +90,6 @@ class VerdictRequest(_Message, frozen=True):
     trace: str = ""
 
 
-class Score(_Message, frozen=True):
-    """Score texts with the model of the engine that this is sent to; see `verifier.vllm.settings`. `definition` is of no use here."""
-
-    ticket: int
-    texts: list[str]
-    definition: bytes = b""
-
-
 class Answered(_Message, frozen=True, tag=1):
     """The outcome of a request, as the run's machine gets it."""
 
@@ -123,14 +111,6 @@ class Returning(_Message, frozen=True, tag=5):
     why: str = ""
 
 
-class Scored(_Message, frozen=True, tag=7):
-    """The scores that were asked for, or why there are none."""
-
-    ticket: int
-    scores: Scores | None
-    fault: VerifierFault | None = None
-
-
 class StepWaits(_Message, frozen=True, tag=9):
     """No reply yet: the step waits for another run, so that its slot is free for one more request; or (`waits` False) it continues."""
 
@@ -138,14 +118,7 @@ class StepWaits(_Message, frozen=True, tag=9):
     waits: bool
 
 
-class EngineState(_Message, frozen=True):
-    """Whether an engine has started: what it says of itself, "" while it loads; or why it cannot start."""
-
-    engine: str
-    fault: VerifierFault | None = None
-
-
-Reply = Answered | DefinitionMissing | Returning | Scored
+Reply = Answered | DefinitionMissing | Returning
 
 MAX_UNACKNOWLEDGED = 2
 """The number of batches that may be in flight to one peer or client. A process whose event loop is blocked receives no more than this."""

@@ -24,7 +24,6 @@ from agentraft_ray.actors.rpc.messages import (
     Reply,
     ReplyBatch,
     Returning,
-    Score,
     StepRequest,
     StepWaits,
     VerdictRequest,
@@ -40,7 +39,7 @@ __all__ = ["Pool"]
 
 _log = logging.getLogger("agentraft_ray")
 
-AnyRequest = StepRequest | VerdictRequest | Score
+AnyRequest = StepRequest | VerdictRequest
 
 BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second batch goes to a peer, unless they fill one: a message costs

@@ -29,7 +29,6 @@ _OVER_RAY = frozenset(
         "drain",
         "listen",
         "ping",
-        "ready",
         "release_lease",
         "renew_lease",
         "revoke_lease",

@@ -1,4 +1,4 @@
-"""Commands about a cluster on Ray: up, down, status."""
+"""Commands about a cluster on Ray: up, down, status, fleet."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
@@ -148,6 +149,33 @@ def status(name: str | None, address: str | None, printer: Printer, place: Clust
         text = ", ".join(f"{key} {value}" for key, value in figures.items() if isinstance(value, int | float) and value)
         rows.append((actor, text))
     printer.table(("actor", "figures"), rows)
+
+
+@cluster.command()
+@click.option("--name", help="The name of the deployment (default: as configured).")
+@click.option("--address", help="The address of the Ray cluster, as for `cluster status`.")
+@json_option
+@store_options
+def fleet(name: str | None, address: str | None, printer: Printer, place: ClusterSettings) -> None:
+    """Show the replicas of each model, and the live and shadow versions of deployed verifiers.
+
+    \b
+    Examples:
+      agentraft cluster fleet
+      agentraft cluster fleet --json | jq '.verifiers'
+    """
+    name = name or place.name
+    if address is None:
+        find_here(place, name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray
+
+    with Cluster.connect(address, name) as found:
+        current = found.fleet.status()
+    if printer.as_json:
+        printer.document(msgspec.to_builtins(current))
+        return
+    for line in str(current).splitlines():
+        printer.line(line)
 
 
 def find_here(place: ClusterSettings, name: str) -> None:

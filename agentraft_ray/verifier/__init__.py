@@ -9,6 +9,7 @@ from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._bedrock_guardrails import BedrockGuardrailsVerifier
+    from agentraft_ray.verifier._fleet import FleetVerifier
     from agentraft_ray.verifier._prices import Price
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier._quoting import offending_values
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
     from agentraft_ray.verifier.tiered import TieredVerifier
-    from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
+    from agentraft_ray.verifier.vllm import Scaling, VLLMPairClassifier, VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
@@ -42,6 +43,7 @@ else:
             "grounding": "GroundingVerifier given_to",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
+            "_fleet": "FleetVerifier",
             "_prices": "Price",
             "_prompt": "PROMPT_VERSION",
             "_quoting": "offending_values",
@@ -49,7 +51,7 @@ else:
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",
             "tiered": "TieredVerifier",
-            "vllm": "VLLMVerifier",
+            "vllm": "Scaling VLLMPairClassifier VLLMVerifier",
         },
     )
 
@@ -68,6 +70,7 @@ __all__ = [
     "CompletionVerifier",
     "ErrorType",
     "FaithfulnessVerifier",
+    "FleetVerifier",
     "GroundingVerifier",
     "LLMVerifier",
     "LabelledCase",
@@ -77,9 +80,11 @@ __all__ = [
     "QuorumVerifier",
     "RecomputeVerifier",
     "RulesVerifier",
+    "Scaling",
     "SchemaVerifier",
     "Spending",
     "TieredVerifier",
+    "VLLMPairClassifier",
     "VLLMVerifier",
     "VerdictKind",
     "VerificationResult",

@@ -1,4 +1,4 @@
-"""Verdicts of a model of one's own, by `VLLMVerifier`: beside the bare engine, in a process and in an engine actor on Ray."""
+"""Verdicts of a model of one's own, by `VLLMVerifier`: beside the bare engine, on a local server and in an engine actor."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from agentraft_ray._providers.connections import ProviderConnections, Visit, vis
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._prompt import classifier_texts
-from agentraft_ray.verifier.vllm._gpu import quickest_dtype
+from agentraft_ray.verifier.vllm._command import dtype_of
 from agentraft_ray.verifier.vllm._models import servable_path
-from agentraft_ray.verifier.vllm._process import local_engines
+from agentraft_ray.verifier.vllm._server import local_engines
 from agentraft_ray.verifier.vllm._settings import Engines
 from benchmarks.environments import ROOT
 from benchmarks.verifiers.load import Load, load_of
@@ -41,7 +41,7 @@ _CITIES = "Oslo Lima Accra Turin Osaka Quito Leeds Split".split()
 
 def served_loads(model: str | None, in_flight: Sequence[int], seconds: float) -> Iterator[Load]:
     """One engine at a time: the bare one, ours in this process, ours in an actor of a local cluster. None = the environment's model."""
-    verifier = VLLMVerifier(model, pass_threshold=0.0, kv_bytes=_KV_BYTES, eager=True, dtype=quickest_dtype())
+    verifier = VLLMVerifier(model, pass_threshold=0.0, kv_bytes=_KV_BYTES, eager=True)
     cases = [_case(number) for number in range(_TEXTS)]
     yield Load("the bare engine, offline", _TEXTS, _bare_per_s(verifier, cases), 0.0, 0.0)
     try:
@@ -63,7 +63,8 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
     """Texts per second of `vllm.LLM.classify`, all handed over at once."""
     (settings,) = verifier.engines()
     options = {
-        "runner": "pooling", "convert": "classify", "max_model_len": settings.max_prompt_tokens, "dtype": settings.dtype, "seed": 0,
+        "runner": "pooling", "convert": "classify", "max_model_len": settings.max_prompt_tokens, "seed": 0,
+        "dtype": dtype_of(settings, servable_path(settings)),
         "enforce_eager": settings.eager, "kv_cache_memory_bytes": settings.kv_bytes, "disable_log_stats": True,
     }  # fmt: skip
     texts = [text for case in cases for text in classifier_texts(case, settings.max_prompt_tokens)]
@@ -100,17 +101,19 @@ async def _loads(
 
 async def _in_process(verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float) -> list[Load]:
     await verifier.start()
-    return await _loads("an engine of this process", verifier, local_engines(), cases, counts, seconds)
+    return await _loads("a server of this process", verifier, local_engines(), cases, counts, seconds)
 
 
 def _on_cluster(verifier: VLLMVerifier, cases: Sequence[VerifyInput], counts: Sequence[int], seconds: float) -> list[Load]:
+    from agentraft_ray.actors.fleet.messages import Route  # noqa: PLC0415 - only this part needs Ray
+    from agentraft_ray.actors.fleet.router import Router  # noqa: PLC0415
     from agentraft_ray.actors.rpc.ray_calls import RayPeer  # noqa: PLC0415
-    from agentraft_ray.actors.verifier import ClusterEngines  # noqa: PLC0415 - Ray only for who measures this
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415
 
     with tempfile.TemporaryDirectory(prefix="arb", dir="/tmp", ignore_cleanup_errors=True) as directory:
         settings: dict[str, Any] = {"directory": Path(directory), "workers": 1, "num_cpus": 4, "engine_cpus": 2, "log_to_driver": False}
         with Cluster.launch(**settings) as cluster:
             wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)  # which starts its engine
-            engines = ClusterEngines("benchmark", cluster.name, 1, RayPeer)
+            engines, (status,) = Router(RayPeer), cluster.fleet.status().models
+            engines.update({verifier.engines()[0].key: Route(tuple(replica.name for replica in status.replicas))})
             return cluster.background.run(_loads("an engine actor on Ray", verifier, engines, cases, counts, seconds))

@@ -341,7 +341,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "group_idle_s": SCALING,
         "verifiers": Reaches(3, lambda deployed: len(children(deployed, "verifier"))),
         "verifier_cpus": Reaches(0.3, lambda deployed: placement(deployed, "verifier").num_cpus),
-        "engines": Reaches(3, lambda deployed: deployed._engines._count),
         "engine_cpus": here("test_engine_reserves_engine_cpus"),
         "store": Reaches("redis://store:1", lambda deployed: deployed._spec.store.place),
         "directory": Reaches("/data/logs", lambda deployed: deployed._spec.store.place),

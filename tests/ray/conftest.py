@@ -49,19 +49,19 @@ def _for_the_folder(request: pytest.FixtureRequest, make: Callable[[], AbstractC
 def nodes(request: pytest.FixtureRequest) -> Any:
     """The Ray of this folder: a head node, to which tests may add others of this machine."""
     preload = PYDANTIC_AI if request.node.name == "test_agent_frameworks.py" else ()  # that file comes first
-    return _for_the_folder(request, lambda: _ray(lean_ray(preload=preload)))
+    return _for_the_folder(request, lambda: running_ray(lean_ray(preload=preload)))
 
 
 @pytest.fixture(scope="module")
 def nodes_with_metrics() -> Iterator[Any]:
     """A Ray for one file, instead of `nodes`. Its metrics keep all its processes busy."""
     _open.close()  # a process uses one Ray at a time
-    with _ray({**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}) as found:
+    with running_ray({**lean_ray("dashboard_agent"), "RAY_metrics_report_interval_ms": "2000"}) as found:
         yield found
 
 
 @contextmanager
-def _ray(variables: dict[str, str]) -> Iterator[Any]:
+def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
     place = tempfile.mkdtemp(prefix="ar", dir="/tmp")  # short: unix sockets live below it
     before = dict(os.environ)
     os.environ |= {"RAY_TMPDIR": place, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": TOKEN}
@@ -72,7 +72,7 @@ def _ray(variables: dict[str, str]) -> Iterator[Any]:
     Config.initialize("")  # which has read the environment when ray was imported
     found = None
     try:
-        head = {"num_cpus": CPUS, "node_ip_address": "127.0.0.1", "object_store_memory": 100_000_000}
+        head = {"num_cpus": CPUS, "node_ip_address": "127.0.0.1", "object_store_memory": 100_000_000, **resources}
         with mock.patch.object(Node, "start_api_server", lambda node, **_: setattr(node, "_webui_url", "")):  # no dashboard
             found = Nodes(initialize_head=True, head_node_args={**head, "include_log_monitor": False, "no_monitor": True})
         ray.init(address=found.address, log_to_driver=False, logging_level="error", namespace="agentraft")

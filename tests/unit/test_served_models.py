@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
-from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.verifier import Scaling, VLLMPairClassifier, VLLMVerifier
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._models import open_model, servable_path
 from agentraft_ray.verifier.vllm._settings import EngineSettings
@@ -34,6 +34,14 @@ def model(directory: Path, **config: Any) -> Path:
     (directory / "config.json").write_text(json.dumps(told))
     (directory / "model.safetensors").write_bytes(weights(labels=len(told["id2label"])))
     (directory / "tokenizer.json").write_text("{}")
+    return directory
+
+
+def adapter(directory: Path, base: Path, **config: Any) -> Path:
+    directory.mkdir(parents=True, exist_ok=True)
+    settings = {"peft_type": "LORA", "base_model_name_or_path": str(base), "r": 8, "name": directory.name} | config
+    (directory / "adapter_config.json").write_text(json.dumps(settings))
+    (directory / "adapter_model.safetensors").write_bytes(weights())
     return directory
 
 
@@ -132,7 +140,7 @@ def test_an_engine_serves_what_was_fetched_where_it_runs(hub: Callable[..., Path
     (settings,) = VLLMVerifier("owner/name").engines()
     assert servable_path(settings) == str(there)
     (there / "model.safetensors").write_bytes(weights(3))
-    with pytest.raises(InvalidConfig, match="is another model here"):
+    with pytest.raises(InvalidConfig, match="must have the same files"):
         servable_path(settings)
     (there / "config.json").unlink()
     with pytest.raises(InvalidConfig, match="hf download owner/name"):
@@ -166,7 +174,7 @@ def test_an_engine_refuses_another_model_than_the_verifier_was_made_with(tmp_pat
     (settings,) = VLLMVerifier(path).engines()
     assert servable_path(settings) == str(path)
     (path / "model.safetensors").write_bytes(weights(3))
-    with pytest.raises(InvalidConfig, match="is another model here"):
+    with pytest.raises(InvalidConfig, match="must have the same files"):
         servable_path(settings)
 
 
@@ -187,13 +195,15 @@ def test_without_a_model_the_environment_must_name_one(tmp_path: Path, monkeypat
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ({"mode": "guess"}, "mode='guess' is unknown"),
-        ({"max_prompt_tokens": -1}, "max_prompt_tokens=-1 must be over 0"),
-        ({"tensor_parallel": 0}, "tensor_parallel=0 must be over 0"),
-        ({"nonsense": 1}, "takes revision, max_prompt_tokens"),
+        ({"mode": "guess"}, "mode must be 'classify' or 'generate'"),
+        ({"max_prompt_tokens": -1}, "max_prompt_tokens must be positive"),
+        ({"gpus": 0}, "gpus must be positive"),
+        ({"gpus": 1.5}, "a fraction of one GPU or a whole number"),
+        ({"command": "vllm"}, "command must be a list"),
+        ({"nonsense": 1}, "options must be among revision, max_prompt_tokens"),
         ({"pass_threshold": 1.5}, "pass_threshold=1.5"),
         ({"max_windows": 0}, "max_windows=0"),
-        ({"base_url": "localhost:8000"}, "no http:// or https:// address"),
+        ({"base_url": "localhost:8000"}, "must be an http:// or https:// address"),
     ],
 )
 def test_settings_that_cannot_be_are_refused(tmp_path: Path, words: dict[str, Any], said: str) -> None:
@@ -205,4 +215,44 @@ def test_settings_that_can_change_a_score_are_part_of_an_engines_identity() -> N
     plain = EngineSettings(model="m")
     assert plain.key != EngineSettings(model="m", max_prompt_tokens=128).key
     assert plain.flags == "classify, auto, 8192 tokens, eager"
-    assert EngineSettings(model="m", tensor_parallel=2, quantization="fp8").flags.endswith("eager, fp8, 2 GPUs")
+    assert EngineSettings(model="m", gpus=2, quantization="fp8").flags.endswith("eager, fp8, 2 GPUs")
+
+
+def test_scaling_and_number_type_do_not_change_the_server_key() -> None:
+    assert EngineSettings(model="m", gpus=1, scaling=Scaling(max_replicas=3)).key == EngineSettings(model="m").key
+
+
+@pytest.mark.parametrize("values", [{"min_replicas": 2}, {"min_replicas": -1}, {"target_queue_depth": 0}, {"scale_up_after_s": -1}])
+def test_invalid_scaling(values: dict[str, int]) -> None:
+    with pytest.raises(InvalidConfig, match="must be at least"):
+        Scaling(**values)
+
+
+def test_adapters_of_one_base_share_a_server_but_not_an_identity(tmp_path: Path) -> None:
+    base = model(tmp_path / "base")
+    first, second = VLLMVerifier(adapter(tmp_path / "a", base)), VLLMVerifier(adapter(tmp_path / "b", base, r=16))
+    assert first.engines()[0].key == second.engines()[0].key == VLLMVerifier(base, max_lora_rank=64).engines()[0].key
+    assert first.name.partition("@")[2] != second.name.partition("@")[2]
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({"r": 128}, "max_lora_rank must be at least 128"),
+        ({"peft_type": "IA3"}, "must be a LoRA adapter"),
+        ({"base_model_name_or_path": "/nowhere"}, "/nowhere is no directory"),
+    ],
+)
+def test_invalid_adapter(tmp_path: Path, config: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        VLLMVerifier(adapter(tmp_path / "adapter", model(tmp_path / "base"), **config))
+
+
+def test_pair_classifier_with_several_labels_must_not_use_token_types(tmp_path: Path) -> None:
+    path = model(tmp_path / "pairs", id2label={"0": "yes", "1": "no"}, type_vocab_size=2)
+    (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]"}')
+    with pytest.raises(InvalidConfig, match="must have one label or use no token types"):
+        VLLMPairClassifier(path)
+    (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]", "model_input_names": ["input_ids"]}')
+    assert VLLMPairClassifier(path).labels == ("yes", "no")
+    assert VLLMPairClassifier(model(tmp_path / "single", id2label={"0": "no"}, type_vocab_size=2)).settings.mode == "score"

@@ -1,53 +1,101 @@
-"""Models to test with, made once from small ones of the hub, with heads that are drawn by a seed."""
+"""Test models, built once from small models of the hub with seeded random heads, and their scores according to transformers."""
 
 from __future__ import annotations
 
+import functools
 import os
 import shutil
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import Any
 
 import huggingface_hub
+import numpy as np
+import peft
 import torch
 import transformers
 
 from agentraft_ray.verifier._prompt import LABELS
+from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS
 
-__all__ = ["agent", "decoder", "encoder"]
-
-_MADE = Path(__file__).resolve().parents[2] / "build" / "models"
-_SEED = 7
-_HEAD_STD = 0.5  # so that the heads tell texts apart, which fresh ones hardly do
-
-
-def agent() -> Path:
-    """A small instruct model, for mode "generate"."""
-    return Path(
-        huggingface_hub.snapshot_download("HuggingFaceTB/SmolLM2-135M-Instruct", allow_patterns=["*.json", "*.safetensors", "*.jinja"])
-    )
+_BUILT = Path(__file__).resolve().parents[2] / "build" / "models"
+_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+_INSTRUCT = "HuggingFaceTB/SmolLM2-135M-Instruct"
+_HEAD_STD = 0.5  # a freshly initialized head gives nearly the same scores for all texts
 
 
-def encoder() -> Path:
-    """A small encoder with a head over the labels."""
-    return _with_head("sentence-transformers/all-MiniLM-L6-v2")
-
-
-def decoder() -> Path:
-    """The small instruct model with such a head in place of its own."""
-    return _with_head("HuggingFaceTB/SmolLM2-135M-Instruct")
-
-
-def _with_head(name: str) -> Path:
-    target = _MADE / f"{name.rpartition('/')[2]}-{_SEED}"
-    if target.exists():
+def _built(build: Callable[..., None]) -> Callable[..., Path]:
+    @functools.wraps(build)
+    def path(seed: int = 0) -> Path:
+        target = _BUILT / f"{build.__name__}-{seed}"
+        if not target.exists():
+            partial = target.with_name(f"{target.name}.{os.getpid()}")
+            shutil.rmtree(partial, ignore_errors=True)
+            torch.manual_seed(seed)
+            build(partial)
+            partial.rename(target)
         return target
-    torch.manual_seed(_SEED)
-    labels = {"id2label": dict(enumerate(LABELS)), "label2id": {label: at for at, label in enumerate(LABELS)}}
-    model = transformers.AutoModelForSequenceClassification.from_pretrained(name, dtype=torch.float32, **labels)
+
+    return path
+
+
+def instruct() -> Path:
+    return Path(huggingface_hub.snapshot_download(_INSTRUCT, allow_patterns=["*.json", "*.safetensors", "*.jinja"]))
+
+
+@_built
+def encoder(path: Path) -> None:
+    """A BERT with a head over the error classes, and without token types."""
+    _save_classifier(path, _ENCODER, LABELS, {"model_input_names": ["input_ids", "attention_mask"]})
+
+
+@_built
+def cross_encoder(path: Path) -> None:
+    """A BERT with one label and token types."""
+    _save_classifier(path, _ENCODER, ["unsupported"], {})
+
+
+@_built
+def decoder(path: Path) -> None:
+    """Two layers of the instruct model, with a head over the error classes."""
+    _save_classifier(path, _INSTRUCT, LABELS, {}, head_std=0.02, num_hidden_layers=2)
+
+
+@_built
+def adapter(path: Path) -> None:
+    """A LoRA adapter of `decoder`, with its own head."""
+    base = transformers.AutoModelForSequenceClassification.from_pretrained(decoder(), dtype=torch.float32)
+    torch.nn.init.normal_(base.score.weight, std=0.02)
+    config = peft.LoraConfig(task_type="SEQ_CLS", r=8, lora_alpha=64, target_modules=["q_proj", "v_proj"], init_lora_weights=False)
+    peft.get_peft_model(base, config).save_pretrained(path)
+
+
+def _save_classifier(
+    path: Path, name: str, labels: Sequence[str], tokenizer: dict[str, Any], head_std: float = _HEAD_STD, **config: Any
+) -> None:
+    config |= {"id2label": dict(enumerate(labels)), "label2id": {label: at for at, label in enumerate(labels)}}
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(name, dtype=torch.float32, **config)
     (head,) = (module for module in model.children() if isinstance(module, torch.nn.Linear))
-    torch.nn.init.normal_(head.weight, std=_HEAD_STD)
-    partial = target.with_name(f"{target.name}.{os.getpid()}")
-    shutil.rmtree(partial, ignore_errors=True)
-    model.save_pretrained(partial)
-    transformers.AutoTokenizer.from_pretrained(name).save_pretrained(partial)
-    partial.rename(target)
-    return target
+    torch.nn.init.normal_(head.weight, std=head_std)
+    model.save_pretrained(path)
+    transformers.AutoTokenizer.from_pretrained(name, **tokenizer).save_pretrained(path)
+
+
+def reference_scores(path: Path, inputs: Sequence[Sequence[str]], adapter_path: Path | None = None) -> np.ndarray:
+    """Return the probabilities for each input, which is a tuple of one or two texts."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(path)
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(path, dtype=torch.float32)
+    model = (peft.PeftModel.from_pretrained(model, adapter_path) if adapter_path else model).eval()
+    with torch.inference_mode():
+        logits = torch.cat([model(**tokenizer(*texts, return_tensors="pt")).logits for texts in inputs])
+    return (logits.softmax(-1) if logits.shape[1] > 1 else logits.sigmoid()).numpy()
+
+
+def reference_letters(path: Path, text: str) -> np.ndarray:
+    """Return the probabilities of the letters that an instruct model may answer with."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained(path)
+    model = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32).eval()
+    messages = [{"role": "system", "content": LABEL_SYSTEM}, {"role": "user", "content": text}]
+    with torch.inference_mode():
+        logits = model(**tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")).logits[0, -1]
+    return logits[tokenizer.convert_tokens_to_ids(list(LETTERS))].softmax(-1).numpy()

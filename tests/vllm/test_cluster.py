@@ -1,132 +1,125 @@
-"""A real engine in a real Ray actor: it judges for a cluster, dies and comes back, and leaves nothing behind."""
+"""The fleet on a real Ray with one logical GPU, which two real servers share."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import tempfile
-import threading
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import ray
+from click.testing import CliRunner
 
-from agentraft_ray import Criticality, Pipeline, Step, Task, TieredVerifier, wrap
+from agentraft_ray import RunResult, Task, Verifier, wrap
+from agentraft_ray._cli.cluster import fleet as fleet_command
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._settings import EngineSettings
-from tests.vllm.conftest import KV_BYTES, SMALL, engine_processes, is_alive, until
+from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMPairClassifier, VLLMVerifier
+from tests.fake_vllm import COMMAND, alive
+from tests.lean_ray import lean_ray
+from tests.ray.conftest import running_ray
+from tests.unit.test_served_models import model
+from tests.vllm import models
+from tests.vllm.conftest import DEADLINE_S, PAIRS, SMALL, assert_same, command_line, until
+from tests.vllm.verifiers import PIPELINE, PairScores
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 
-TASKS = 40
-
-
-def write(ctx):
-    return f"Some words about {ctx.task.goal}."
-
-
-STEPS = [Step("a", write), Step("b", write), Step("c", write)]
+SHARE: dict[str, Any] = {**SMALL, "gpus": 0.4, "startup_timeout_s": DEADLINE_S}
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """A cluster of this test's own, on a Ray that is started for it."""
-    place = Path(tempfile.mkdtemp(prefix="arv", dir="/tmp"))  # short: unix sockets live below it
-    before = dict(os.environ)
-    os.environ |= {"RAY_TMPDIR": str(place), "RAY_USAGE_STATS_ENABLED": "0", "PYTHONPATH": os.getcwd()}
-    os.environ.pop("RAY_ADDRESS", None)
-    try:
-        with Cluster.launch(directory=place / "data", workers=1, num_cpus=4, engine_cpus=1, log_to_driver=False) as found:
+    with (
+        running_ray(lean_ray() | {"RAY_worker_niceness": "0"}, num_gpus=1),
+        tempfile.TemporaryDirectory(prefix="arv", dir="/tmp") as directory,
+    ):
+        with Cluster.launch(directory=directory, workers=1, engine_cpus=0.1, startup_timeout_s=600) as found:
             yield found
-        assert until(lambda: not engine_processes()), engine_processes()
-    finally:
-        ray.shutdown()
-        os.environ.clear()
-        os.environ.update(before)
-        shutil.rmtree(place, ignore_errors=True)
+            groups = [figures["engine_pid"] for figures in engines(found) if figures["engine_pid"]]
+        until(lambda: not any(map(alive, groups)))
 
 
-def engine_of(cluster: Cluster, settings: EngineSettings) -> dict:
-    (found,) = [stats for name, stats in cluster.stats().items() if f"/engine/{settings.key}/" in name]
-    return found
+def engines(cluster: Cluster, path: Path | None = None) -> list[dict[str, Any]]:
+    return [one for name, one in cluster.stats().items() if "/engine/" in name and path in (None, Path(one["model"]))]
 
 
-def test_a_pipeline_on_a_cluster_is_judged_by_a_head_and_by_an_instruct_model(cluster: Cluster, encoder: Path, agent: Path) -> None:
-    headed = VLLMVerifier(encoder, pass_threshold=0.0, **SMALL)
-    asked = VLLMVerifier(agent, mode="generate", max_prompt_tokens=1_024, pass_threshold=0.0, dtype="float32", kv_bytes=2 * KV_BYTES)
-    pipeline = Pipeline([Step("a", write), Step("b", write, criticality=Criticality.HIGH)])
-    verifier = TieredVerifier(l2=headed, l3=asked, borderline_below=0.0)
-    result = wrap(pipeline, verifier=verifier, cluster=cluster).run_sync(Task("the sea"))
-    assert result.success, result.error
-    assert [step.verification.verifier for step in result.steps if step.verification] == [headed.name, asked.name]
-    assert all("@vllm-0.32.0-cpu-" in step.verification.prompt for step in result.steps if step.verification)
-    pids = {engine_of(cluster, one.engines()[0])["engine_pid"] for one in (headed, asked)}
-    assert set(engine_processes()) == pids  # none in the verifier's actor, none here
-    rejected = wrap(
-        STEPS[0:1] and Pipeline(STEPS[:1]), verifier=TieredVerifier(l2=headed.at_threshold(1.0)), cluster=cluster, max_retries=0
-    )
-    verdict = rejected.run_sync(Task("the sea")).steps[0].verification
-    assert verdict is not None
-    assert verdict.kind is VerdictKind.REJECT
-    assert set(engine_processes()) == pids  # another threshold is no other engine
+def judge(pass_threshold: float = 0.0) -> VLLMVerifier:
+    return VLLMVerifier(models.encoder(), pass_threshold=pass_threshold, **SHARE)
 
 
-def test_runs_finish_when_the_engine_actor_is_killed_and_nothing_of_it_is_left(cluster: Cluster, encoder: Path) -> None:
-    headed = VLLMVerifier(encoder, pass_threshold=0.0, **SMALL)
-    (settings,) = headed.engines()
-    coordinator = wrap(Pipeline(STEPS), verifier=TieredVerifier(l2=headed, borderline_below=0.0), cluster=cluster)
-    before = engine_of(cluster, settings)
-    done = []
-    killed = threading.Event()
-
-    def kill() -> None:
-        until(lambda: len(done) >= 3, 120)
-        os.kill(before["pid"], signal.SIGKILL)
-        killed.set()
-
-    striking = threading.Thread(target=kill)
-    striking.start()
-    for result in cluster.map(coordinator, (Task(f"place {number}", id=f"killed-{number}") for number in range(TASKS)), max_concurrency=4):
+def run_until(cluster: Cluster, verifier: Verifier, is_done: Callable[[list[RunResult]], bool], concurrency: int = 4) -> list[RunResult]:
+    """Keep runs in flight until `is_done`, which is called after each run. All runs must succeed."""
+    results: list[RunResult] = []
+    stop: list[bool] = []
+    tasks = (Task("the sea") for _ in iter(lambda: bool(stop), True))
+    for result in cluster.map(PIPELINE, tasks, verifier=verifier, max_concurrency=concurrency):
         assert result.success, result.error
-        done.append(result)
-    striking.join()
-    assert killed.is_set()
-    assert len(done) == TASKS
-    assert until(lambda: not is_alive(before["engine_pid"]))
-    after = engine_of(cluster, settings)
-    assert after["incarnation"] != before["incarnation"]
-    assert after["engine_pid"] != before["engine_pid"]
+        results.append(result)
+        if not stop and is_done(results):
+            stop.append(True)
+    return results
 
 
-def test_an_engine_that_dies_takes_its_actor_along_and_both_come_back(cluster: Cluster, encoder: Path) -> None:
-    headed = VLLMVerifier(encoder, pass_threshold=0.0, **SMALL)
-    (settings,) = headed.engines()
-    coordinator = wrap(Pipeline(STEPS[:1]), verifier=TieredVerifier(l2=headed, borderline_below=0.0), cluster=cluster)
-    before = engine_of(cluster, settings)
-    os.kill(before["engine_pid"], signal.SIGKILL)
-    assert until(lambda: not is_alive(before["pid"]))
-    result = coordinator.run_sync(Task("the sea", id=f"after-{time.time_ns()}"))
-    assert result.success, result.error
-    assert engine_of(cluster, settings)["incarnation"] != before["incarnation"]
+def test_replicas_follow_the_queue(cluster: Cluster, tmp_path: Path) -> None:
+    scaling = Scaling(max_replicas=2, target_queue_depth=1, scale_up_after_s=0, scale_down_after_s=0)
+    path = model(tmp_path / "apple")
+    coordinator = wrap(PIPELINE, verifier=VLLMVerifier(path, command=COMMAND, gpus=0.05, scaling=scaling), cluster=cluster)
+    (path / "hold").touch()
+    handles = [cluster.submit(coordinator, Task("the sea")) for _ in range(4)]
+    until(lambda: [bool(figures["engine_pid"]) for figures in engines(cluster, path)] == [True, True])
+    groups = [figures["engine_pid"] for figures in engines(cluster, path)]
+    (path / "hold").unlink()
+    assert all(handle.result().success for handle in handles)
+    until(lambda: len(engines(cluster, path)) == 1 and sum(bool(alive(group)) for group in groups) == 1)
+
+    (name,) = [name for name, figures in cluster.stats().items() if figures.get("model") == str(path)]
+    ray.kill(ray.get_actor(name, namespace="agentraft"), no_restart=False)  # unlike SIGKILL, this kills the actor's direct children too
+    until(lambda: not any(map(alive, groups)))
 
 
-def test_a_model_that_is_not_whole_is_refused_before_any_run(cluster: Cluster, encoder: Path, tmp_path: Path) -> None:
-    cut = tmp_path / "cut"
-    shutil.copytree(encoder, cut)
-    weights = cut / "model.safetensors"
-    weights.write_bytes(weights.read_bytes()[:-100])
-    with pytest.raises(InvalidConfig, match="it was cut short or changed"):
-        VLLMVerifier(cut)
-    (tmp_path / "whole").mkdir()
-    moved = tmp_path / "moved"
-    shutil.copytree(encoder, moved)
-    verifier = VLLMVerifier(moved, **SMALL)
-    shutil.rmtree(moved)  # as on a machine that does not have it
-    with pytest.raises(InvalidConfig, match="no engine for the verifier: .*moved"):
-        wrap(Pipeline(STEPS[:1]), verifier=TieredVerifier(l2=verifier), cluster=cluster)
+def test_pair_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> None:
+    for path in (models.encoder(), models.cross_encoder()):
+        result = wrap(PIPELINE, verifier=PairScores(VLLMPairClassifier(path, **SHARE), PAIRS), cluster=cluster).run_sync(Task("the sea"))
+        assert result.success, result.error
+        assert_same(PairScores.parse(result.steps[0].verification), models.reference_scores(path, PAIRS))
+        (figures,) = engines(cluster, path)
+        assert "--gpu-memory-utilization 0.36 " in command_line(figures["engine_pid"])
+    assert ray.available_resources()["GPU"] < 0.21
+
+
+def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> None:
+    reference = cluster.fleet.deploy("judge", judge())
+    with Cluster.connect() as joined:
+        joined.fleet.shadow("judge", judge(1.0))
+        run_until(cluster, reference, lambda _: cluster.fleet.status().verifiers["judge"].shadow.newly_rejected > 0)
+        joined.fleet.shadow("judge", judge(1e-9))
+        before = joined.fleet.status().verifiers["judge"]
+
+        def promote_once(results: list[RunResult]) -> bool:
+            if len(results) == 3:
+                joined.fleet.promote("judge")
+            return before.shadow.version in results[-1].steps[0].verification.verifier
+
+        results = run_until(cluster, FleetVerifier("judge"), promote_once)
+    names = {f"fleet:judge:{version}:{judge().name}" for version in (before.version, before.shadow.version)}
+    assert {result.steps[0].verification.verifier for result in results} == names
+    assert len(engines(cluster, models.encoder())) == 1  # another threshold needs no other server
+    assert f"live    {before.shadow.version}" in CliRunner().invoke(fleet_command, catch_exceptions=False).output
+
+
+def test_runs_survive_a_killed_actor_and_no_process_is_left(cluster: Cluster) -> None:
+    wrap(PIPELINE, verifier=judge(), cluster=cluster)
+    (before,) = engines(cluster, models.encoder())
+    assert len(alive(before["engine_pid"])) >= 3
+
+    def kill_once(results: list[RunResult]) -> bool:
+        if len(results) == 3:
+            os.kill(before["pid"], signal.SIGKILL)
+        return len(results) > 20
+
+    run_until(cluster, judge(), kill_once)
+    assert not alive(before["engine_pid"])
+    assert engines(cluster, models.encoder())[0]["incarnation"] != before["incarnation"]

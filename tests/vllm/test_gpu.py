@@ -1,31 +1,25 @@
-"""What only a GPU can show: the engine is on it, alone, says the same, and gives it back."""
+"""Two servers that share a real GPU."""
 
 from __future__ import annotations
 
-from pathlib import Path
+import asyncio
 
 import pytest
 
-from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._gpu import GpuLease, GpuTaken
-from agentraft_ray.verifier.vllm._process import local_engines
-from tests.vllm.parity import TEXTS, assert_same, by_transformers, scored
+from agentraft_ray.verifier import VLLMPairClassifier
+from tests.vllm import models
+from tests.vllm.conftest import DEADLINE_S, PAIRS, assert_same, needs_gpu
 
-pytestmark = [pytest.mark.vllm, pytest.mark.gpu]
+pytestmark = [pytest.mark.vllm, pytest.mark.gpu, needs_gpu]
 
 
-def test_an_engine_has_a_gpu_for_itself_scores_as_transformers_does_and_gives_it_back(encoder: Path) -> None:
-    verifier = VLLMVerifier(encoder, dtype="float32", kv_bytes=1024**3)
-    (settings,) = verifier.engines()
+async def test_two_models_share_a_gpu() -> None:
+    paths = [models.encoder(), models.cross_encoder()]
+    classifiers = [VLLMPairClassifier(path, dtype="float32", gpus=0.5) for path in paths]
     try:
-        found = scored(verifier, TEXTS)
-        engine = local_engines().running(settings)
-        assert engine is not None
-        assert engine.info is not None
-        assert "-cpu-" not in engine.info.engine, "the build for CPUs is installed here"
-        with pytest.raises(GpuTaken, match="has an engine already"):
-            GpuLease.take(settings, wait_s=0)
+        found = await asyncio.gather(*(classifier.classify(PAIRS, DEADLINE_S) for classifier in classifiers))
     finally:
-        verifier.close()
-    assert_same(found, by_transformers(encoder, TEXTS, 512))
-    GpuLease.take(settings).release()
+        for classifier in classifiers:
+            classifier.close()
+    for scores, path in zip(found, paths, strict=True):
+        assert_same(scores, models.reference_scores(path, PAIRS), 1e-2)

@@ -1,7 +1,4 @@
-"""Models of your own as verifiers: `VLLMVerifier`, and the engines that score texts for it.
-
-vLLM itself runs in a separate process (`host`); nothing here imports it before that.
-"""
+"""Verifiers and classifiers that run on vLLM's server. AgentRaft starts the server as a child process and never imports vLLM."""
 
 from __future__ import annotations
 
@@ -10,8 +7,10 @@ from typing import TYPE_CHECKING
 from agentraft_ray._exports import exports
 
 if TYPE_CHECKING:
+    from agentraft_ray.verifier.vllm._served_model import VLLMPairClassifier
+    from agentraft_ray.verifier.vllm._settings import Scaling
     from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
-    __getattr__, __dir__ = exports(__name__, {"_verifier": "VLLMVerifier"})
+    __getattr__, __dir__ = exports(__name__, {"_served_model": "VLLMPairClassifier", "_settings": "Scaling", "_verifier": "VLLMVerifier"})
 
-__all__ = ["VLLMVerifier"]
+__all__ = ["Scaling", "VLLMPairClassifier", "VLLMVerifier"]

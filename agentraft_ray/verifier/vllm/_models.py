@@ -1,4 +1,4 @@
-"""Models to serve: a model on disk is checked before any engine starts with it. No torch, no network."""
+"""The files of a model or adapter, checked before a server starts. Uses neither torch nor the network."""
 
 from __future__ import annotations
 
@@ -8,62 +8,120 @@ import json
 import os
 import struct
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._prompt import LABELS, PASS
-from agentraft_ray.verifier.vllm._settings import TOKENS_MAX, EngineSettings, Mode
+from agentraft_ray.verifier.vllm._settings import MAX_PROMPT_TOKENS, EngineSettings
 
-__all__ = ["ServedModel", "digest_of_model", "is_quantized", "label_of", "open_model", "servable_path"]
+__all__ = ["Adapter", "Kind", "ModelFiles", "check_adapter", "digest_of_model", "is_quantized", "label_of", "open_model", "servable_path"]
 
 _HEADER_BYTES_MAX = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
 _COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")  # and the first of `_TOKENIZERS`: engines read no other
 _PASSES = {PASS, "NONE", "OK"}
+_ADAPTER_CONFIG = "adapter_config.json"
+_ROBERTA_TYPES = ("roberta", "xlm-roberta", "camembert")
+
+Kind = Literal["classify", "generate", "pairs"]
+"""What a model must be: a classifier over the error classes, an instruct model, or a sequence classifier with any labels."""
 
 
 @dataclass(frozen=True, slots=True)
-class ServedModel:
-    """A model that was found and is whole. `digest` = of its weights, "" for one that only a server elsewhere has; `labels` = the label for
-    each number of its head; `max_prompt_tokens` = its default limit for the length of a prompt."""
+class Adapter:
+    """A LoRA adapter in PEFT's format."""
+
+    path: str
+    digest: str
+    rank: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFiles:
+    """A model whose files are complete.
+
+    Attributes:
+        model: The directory or hub id. For an adapter, that of its base model.
+        name: The name of the model or adapter in certificates.
+        digest: The digest of `model`'s files, or "" if only a remote server has them.
+        labels: The label of each output of the model.
+        max_prompt_tokens: The default limit on the length of a prompt.
+        separator: For a pair classifier with several labels, the text that joins a pair.
+        adapter: The adapter, if any.
+    """
 
     model: str
     name: str
     digest: str
     labels: tuple[str, ...]
     max_prompt_tokens: int
+    separator: str = ""
+    adapter: Adapter | None = None
 
 
-def open_model(model: str | os.PathLike[str], mode: Mode, revision: str = "", *, is_elsewhere: bool = False) -> ServedModel:
-    """The model in a directory of Hugging Face's form, or one of a hub, by its id, as it was fetched.
-    Of a hub's model that a server elsewhere has (`is_elsewhere`) nothing is looked at here.
+def open_model(model: str | os.PathLike[str], kind: Kind, revision: str = "", *, is_remote: bool = False) -> ModelFiles:
+    """Check a model or a LoRA adapter in Hugging Face's format.
 
-    Raises InvalidConfig with the reason: no such directory, a model that was not downloaded, files that are missing or truncated, a head of
-    another kind.
+    Args:
+        model: A directory, or the id of a model in the local Hugging Face cache.
+        kind: See `Kind`.
+        revision: The revision of a model from the hub.
+        is_remote: Whether another machine serves the model. A hub id then needs no local files, except for a pair classifier.
+
+    Raises:
+        InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
-    path = Path(model).expanduser()
-    if path.is_dir():
-        return _plain(path, path.resolve().name, str(path.resolve()), mode)
     name = os.fspath(model)
-    if name.startswith(("/", ".", "~")) or name.count("/") != 1:
-        raise InvalidConfig(f"{name} is no directory, and no id of a model on a hub (owner/name) either")
-    if is_elsewhere:
-        return ServedModel(name, f"{name}@{revision}" if revision else name, "", LABELS, TOKENS_MAX)
-    return _plain(_fetched(name, revision), name, name, mode)
+    if is_remote and kind != "pairs" and not Path(name).expanduser().is_dir():
+        _check_hub_id(name)
+        return ModelFiles(name, f"{name}@{revision}" if revision else name, "", LABELS, MAX_PROMPT_TOKENS)
+    path = _directory(name, revision)
+    is_local = Path(name).expanduser().is_dir()
+    location, title = (str(path), path.name) if is_local else (name, name)
+    if not (path / _ADAPTER_CONFIG).exists():
+        return _plain(path, title, location, kind)
+    config = _json(path / _ADAPTER_CONFIG)
+    base = str(config.get("base_model_name_or_path") or "")
+    if config.get("peft_type") != "LORA" or not base:
+        raise InvalidConfig(f"{path} must be a LoRA adapter that names its base model. Check {_ADAPTER_CONFIG}.")
+    if revision:
+        raise InvalidConfig(f"revision must be omitted for an adapter, got {revision!r}. Pass the adapter's directory.")
+    rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
+    return replace(open_model(base, kind), name=title, adapter=Adapter(str(path), _adapter_digest(path), rank))
 
 
 def servable_path(settings: EngineSettings) -> str:
-    """The directory that vLLM is to load. Raises InvalidConfig where that is not what the settings were made of."""
-    found = open_model(settings.model, settings.mode, settings.revision)
-    if settings.digest not in ("", found.digest):
+    """Return the directory of the model on this machine. Raises InvalidConfig if its files differ from the verifier's."""
+    path = _directory(settings.model, settings.revision)
+    _check_digest(settings.model, digest_of_model(path), settings.digest)
+    return str(path)
+
+
+def check_adapter(settings: EngineSettings) -> None:
+    """Raise InvalidConfig if the adapter's files on this machine differ from the verifier's."""
+    _check_digest(settings.adapter, _adapter_digest(Path(settings.adapter)), settings.adapter_digest)
+
+
+def _check_digest(name: str, found: str, expected: str) -> None:
+    if expected not in ("", found):
         raise InvalidConfig(
-            f"{settings.model} is another model here ({found.digest[:12]}) than where the verifier was made ({settings.digest[:12]});"
-            " copy that one here"
+            f"{name} must have the same files on every machine, got digest {found[:12]} instead of {expected[:12]}. Copy it again."
         )
-    path = Path(settings.model)
-    return str(path if path.is_dir() else _fetched(settings.model, settings.revision))
+
+
+def _check_hub_id(name: str) -> None:
+    if name.startswith(("/", ".", "~")) or name.count("/") != 1:
+        raise InvalidConfig(f"{name} is no directory, and no id of a model on a hub (owner/name) either")
+
+
+def _directory(name: str, revision: str) -> Path:
+    path = Path(name).expanduser()
+    if path.is_dir():
+        return path.resolve()
+    _check_hub_id(name)
+    return _fetched(name, revision)
 
 
 def is_quantized(path: str) -> bool:
@@ -80,33 +138,63 @@ def label_of(name: str) -> str:
     return PASS if name.upper() in _PASSES else name.upper()
 
 
-def _plain(path: Path, name: str, model: str, mode: Mode) -> ServedModel:
+def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
     config = _json(path / "config.json")
     architecture = str((config.get("architectures") or ["none"])[0])
-    if mode == "classify" and not architecture.endswith("ForSequenceClassification"):
+    if kind != "generate" and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(f"{path} holds {architecture}, which has no head over classes; use mode='generate', or train one")
-    if mode == "generate" and architecture.endswith(("ForSequenceClassification", "Model")):
+    if kind == "generate" and architecture.endswith(("ForSequenceClassification", "Model")):
         raise InvalidConfig(f"{path} holds {architecture}, which writes no text; use mode='classify'")
-    if not any((path / one).exists() for one in _TOKENIZERS):
-        raise InvalidConfig(f"{path} has no tokenizer ({', '.join(_TOKENIZERS)}); the directory is incomplete, copy it again")
-    if (path / "tokenizer.json").exists():
+    if _tokenizer_file(path) == "tokenizer.json":
         _json(path / "tokenizer.json")
-    if mode == "generate" and not _has_chat_template(path):
+    if kind == "generate" and not _has_chat_template(path):
         raise InvalidConfig(f"{path} has no chat template, so it is no instruct model; mode='generate' needs one")
-    labels = _labels(str(path), config.get("id2label")) if mode == "classify" else LABELS
+    labels = LABELS if kind == "generate" else _head_labels(path, config)
+    labels = _error_labels(path, labels) if kind == "classify" else labels
     shapes = [shape for file in _weights(path) for shape in _shapes(file)]
-    if mode == "classify" and not any(shape[:1] == [len(labels)] for shape in shapes):
+    if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
         raise InvalidConfig(f"{path} has no weights for a head over {len(labels)} labels, which its config.json names; export it again")
-    longest = (config.get("text_config") or config).get("max_position_embeddings") or TOKENS_MAX
-    return ServedModel(model, name, digest_of_model(path), labels, min(int(longest), TOKENS_MAX))
+    longest = int((config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS)
+    longest -= 2 if config.get("model_type") in _ROBERTA_TYPES else 0  # their positions start at 2
+    separator = _pair_separator(path, config) if kind == "pairs" and len(labels) > 1 else ""
+    return ModelFiles(model, name, digest_of_model(path), labels, min(longest, MAX_PROMPT_TOKENS), separator)
 
 
-def _labels(model: str, id2label: Any) -> tuple[str, ...]:
-    labels = id2label or {}
+def _pair_separator(path: Path, config: dict[str, Any]) -> str:
+    """Return the text that makes one string tokenize like a pair.
+
+    vLLM accepts pairs only for models with one label. Other models receive a single text, in which all token types are 0.
+    """
+    tokenizer = _json(path / "tokenizer_config.json")
+    if int(config.get("type_vocab_size") or 0) > 1 and "token_type_ids" in tokenizer.get("model_input_names", ["token_type_ids"]):
+        raise InvalidConfig(
+            f"{path} must have one label or use no token types, because vLLM passes token types only to models with one label. "
+            "Export a head with two labels as one label whose weights are the difference of the two, or train without token types "
+            '(model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
+        )
+    separator = tokenizer.get("sep_token")
+    separator = separator.get("content") if isinstance(separator, dict) else separator
+    if not separator:
+        raise InvalidConfig(f"{path} must name a sep_token in tokenizer_config.json, or have one label.")
+    return str(separator) * (2 if config.get("model_type") in _ROBERTA_TYPES else 1)
+
+
+def _tokenizer_file(path: Path) -> str:
+    for name in _TOKENIZERS:
+        if (path / name).exists():
+            return name
+    raise InvalidConfig(f"{path} has no tokenizer ({', '.join(_TOKENIZERS)}); the directory is incomplete, copy it again")
+
+
+def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
+    labels = config.get("id2label") or {0: "LABEL_0", 1: "LABEL_1"}  # transformers omits its default
     try:
-        named = [str(label) for _, label in sorted((int(at), label) for at, label in labels.items())]
+        return tuple(str(label) for _, label in sorted((int(at), label) for at, label in labels.items()))
     except (AttributeError, TypeError, ValueError):
-        raise InvalidConfig(f"{model}: id2label={labels!r} in its config.json does not number labels") from None
+        raise InvalidConfig(f"{path}: id2label={labels!r} in its config.json does not number labels") from None
+
+
+def _error_labels(model: Path, named: tuple[str, ...]) -> tuple[str, ...]:
     found = tuple(map(label_of, named))
     if len(set(found)) != len(found) or PASS not in found or len(found) < 2 or not set(found) <= set(LABELS):
         raise InvalidConfig(
@@ -167,9 +255,20 @@ def _shapes(file: Path) -> list[list[int]]:
 
 def digest_of_model(path: Path) -> str:
     """A digest of the weights in a directory and of its tokenizer."""
-    tokenizer = next(name for name in _TOKENIZERS if (path / name).exists())
-    files = [path / name for name in (*_COUNTED, tokenizer) if (path / name).exists()]
-    digests = [(file.name, _digest_of_file(str(file), *_stamp(file))) for file in [*files, *_weights(path)]]
+    files = [path / name for name in (*_COUNTED, _tokenizer_file(path)) if (path / name).exists()]
+    return _digest_of_files([*files, *_weights(path)])
+
+
+def _adapter_digest(path: Path) -> str:
+    weights = path / "adapter_model.safetensors"
+    if not weights.exists() or not (path / _ADAPTER_CONFIG).exists():
+        raise InvalidConfig(f"{path} must contain {_ADAPTER_CONFIG} and {weights.name}. Copy the adapter to every machine.")
+    _shapes(weights)
+    return _digest_of_files([path / _ADAPTER_CONFIG, weights])
+
+
+def _digest_of_files(files: list[Path]) -> str:
+    digests = [(file.name, _digest_of_file(str(file), *_stamp(file))) for file in files]
     return hashlib.sha256(json.dumps(digests).encode()).hexdigest()[:16]
 
 
@@ -193,7 +292,7 @@ def _fetched(name: str, revision: str) -> Path:
     reference = folder / "refs" / (revision or "main")
     commit = reference.read_text().strip() if reference.is_file() else revision
     found = folder / "snapshots" / commit
-    if not commit or not (found / "config.json").exists():
+    if not commit or not any((found / one).exists() for one in ("config.json", _ADAPTER_CONFIG)):
         command = f"hf download {name}{f' --revision {revision}' if revision else ''}"
         raise InvalidConfig(f"{name} is no directory here, and was not fetched from a hub to {cache}; for the latter run: {command}")
     return found

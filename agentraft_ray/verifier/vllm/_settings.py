@@ -1,99 +1,176 @@
-"""The settings of an engine, and the port `Engines`: engines run in a child process, in an actor of the cluster, or behind HTTP."""
+"""The settings of a vLLM server that AgentRaft runs, and the interface through which verifiers reach such servers."""
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Sequence
-from typing import Literal, Protocol
+from typing import Literal, Protocol, TypedDict
 
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
-__all__ = ["TOKENS_MAX", "EngineSettings", "Engines", "Mode", "Scores"]
+__all__ = ["MAX_PROMPT_TOKENS", "EngineOptions", "EngineSettings", "Engines", "Input", "Mode", "Scaling", "Scores"]
 
-Mode = Literal["classify", "generate"]
+Mode = Literal["classify", "generate", "score"]
+"""The endpoint that is called: class probabilities, one generated letter, or the single score of a pair of texts."""
 
-TOKENS_MAX = 8_192
-"""The longest text, in tokens, that a model is given by default. Many read less, and get less."""
+Input = str | tuple[str, str]
+"""A text, or a pair of texts in mode "score"."""
 
-_TOKENS_MIN = 128
-_GIB = 1024**3
+MAX_PROMPT_TOKENS = 8_192
+"""The default limit on the length of a prompt, for models that accept longer ones."""
+
+_MIN_PROMPT_TOKENS = 128
+
+
+class Scaling(msgspec.Struct, frozen=True, kw_only=True):
+    """The rule for the number of replicas of a model on a cluster.
+
+    Attributes:
+        min_replicas: The number of replicas without load. With 0, the first verdict waits for a server to start.
+        max_replicas: The upper limit.
+        target_queue_depth: The number of waiting and running requests that one replica should have.
+        scale_up_after_s: How long the queue must stay too deep before replicas are added, in seconds.
+        scale_down_after_s: How long a replica must stay unneeded before it is drained and stopped, in seconds.
+
+    Raises:
+        InvalidConfig: A value is out of range.
+    """
+
+    min_replicas: int = 1
+    max_replicas: int = 1
+    target_queue_depth: int = 32
+    scale_up_after_s: float = 10.0
+    scale_down_after_s: float = 120.0
+
+    def __post_init__(self) -> None:
+        lowest = {"max_replicas": max(1, self.min_replicas), "target_queue_depth": 1}
+        for name in self.__struct_fields__:
+            if not getattr(self, name) >= lowest.get(name, 0):
+                raise InvalidConfig(f"{name} must be at least {lowest.get(name, 0)}, got {getattr(self, name)}.")
+
+
+class EngineOptions(TypedDict, total=False):
+    """The fields of `EngineSettings` that users set."""
+
+    revision: str
+    max_prompt_tokens: int
+    dtype: str
+    quantization: str
+    eager: bool
+    gpus: float
+    max_requests: int
+    kv_bytes: int
+    max_lora_rank: int
+    command: Sequence[str]
+    server_args: Sequence[str]
+    startup_timeout_s: float
+    scaling: Scaling
 
 
 class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """One model in one engine.
+    """A model and the server that runs it. Settings with the same `key` share a server.
 
-    `model` is a directory, or the id of a model that was fetched from a hub; `revision` names a version of the latter. `digest` names the
-    weights that must be found there, "" for any: an engine that finds others does not start. `max_prompt_tokens` is the longest prompt;
-    longer outputs are shown in parts. `max_requests` = prompts in one batch,
-    `kv_bytes` = memory for keys and values, on a GPU or off it.
-    `eager` starts in a third of the time and runs somewhat slower. `dtype` "auto" leaves the choice to vLLM on a GPU; without one it is
-    what the processor computes with.
-
-    `tensor_parallel` = GPUs of one machine that share the model; without GPUs it counts as 1.
+    Attributes:
+        model: A directory, or the id of a model in the local Hugging Face cache. For an adapter, its base model.
+        mode: See `Mode`.
+        revision: The revision of a model from the hub.
+        digest: The digest of the model's files. A server that finds other files does not start. "" accepts any.
+        adapter: The directory of a LoRA adapter, or "" for the model itself.
+        adapter_digest: The digest of the adapter's files.
+        max_prompt_tokens: The maximum length of a prompt.
+        dtype: As in vLLM. On a CPU, "auto" selects the fastest type that the processor supports.
+        quantization: As in vLLM.
+        eager: Whether to skip compilation. The server starts in a third of the time, and runs somewhat slower.
+        gpus: GPUs per replica: a fraction of one GPU, or a whole number of GPUs on one machine.
+        max_requests: The maximum number of prompts in a batch.
+        kv_bytes: The size of the KV cache. By default, the rest of the GPU share, or 1 GiB on a CPU.
+        max_lora_rank: The highest rank of the adapters that the server accepts, or 0 for a server without adapters.
+        command: The `vllm` executable, with any leading arguments. By default, vLLM runs from this Python environment.
+        server_args: Further arguments of ``vllm serve``.
+        startup_timeout_s: The time limit for starting the server, in seconds.
+        scaling: See `Scaling`. Ignored without a cluster.
     """
 
     model: str
     mode: Mode = "classify"
     revision: str = ""
     digest: str = ""
-    max_prompt_tokens: int = TOKENS_MAX
+    adapter: str = ""
+    adapter_digest: str = ""
+    max_prompt_tokens: int = MAX_PROMPT_TOKENS
     dtype: str = "auto"
     quantization: str = ""
     eager: bool = True
-    tensor_parallel: int = 1
+    gpus: float = 1.0
     max_requests: int = 256
-    kv_bytes: int = _GIB
+    kv_bytes: int | None = None
+    max_lora_rank: int = 0
+    command: tuple[str, ...] = ()
+    server_args: tuple[str, ...] = ()
     startup_timeout_s: float = 600.0
+    scaling: Scaling = Scaling()
 
     def check(self) -> None:
-        """Raises InvalidConfig for a value that is out of range."""
-        if self.mode not in ("classify", "generate"):
-            raise InvalidConfig(
-                f"mode={self.mode!r} is unknown: use 'classify' (a head over the classes) or 'generate' (any instruct model)"
-            )
-        for name in ("max_prompt_tokens", "tensor_parallel", "max_requests", "kv_bytes", "startup_timeout_s"):
-            if getattr(self, name) <= 0:
-                raise InvalidConfig(f"{name}={getattr(self, name)} must be over 0")
-        if self.mode == "classify" and self.max_prompt_tokens < _TOKENS_MIN:
-            raise InvalidConfig(
-                f"max_prompt_tokens={self.max_prompt_tokens} must be at least {_TOKENS_MIN}: less shows a model scraps of an output"
-            )
+        """Raise InvalidConfig if a value is out of range."""
+        for name in ("max_prompt_tokens", "gpus", "max_requests", "kv_bytes", "startup_timeout_s"):
+            if (value := getattr(self, name)) is not None and not value > 0:
+                raise InvalidConfig(f"{name} must be positive, got {value}.")
+        if self.gpus > 1 and self.gpus != self.whole_gpus:
+            raise InvalidConfig(f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}.")
+        if self.mode == "classify" and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
+            raise InvalidConfig(f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got {self.max_prompt_tokens}.")
+
+    @property
+    def whole_gpus(self) -> int:
+        """The number of GPUs that a replica runs on."""
+        return math.ceil(self.gpus)
 
     @property
     def flags(self) -> str:
-        """All that can change a score, in one line."""
+        """All settings that can change a score, in one line."""
         return ", ".join([self.mode, self.dtype, *self.details])
 
     @property
     def details(self) -> list[str]:
-        """The same without mode and dtype, which others name more exactly."""
-        found = [f"{self.max_prompt_tokens} tokens", "eager" if self.eager else "compiled"]
-        found += [self.quantization] if self.quantization else []
-        return found + ([f"{self.tensor_parallel} GPUs"] if self.tensor_parallel > 1 else [])
+        """The parts of `flags` other than the mode and the dtype."""
+        parallel = f"{self.whole_gpus} GPUs" if self.gpus > 1 else ""
+        parts = [f"{self.max_prompt_tokens} tokens", "eager" if self.eager else "compiled", self.quantization, parallel]
+        return [part for part in (*parts, *self.server_args) if part]
+
+    @property
+    def server(self) -> EngineSettings:
+        """These settings without the fields that differ among the users of one server."""
+        return msgspec.structs.replace(self, adapter="", adapter_digest="", scaling=Scaling())
 
     @property
     def key(self) -> str:
-        """A short name of exactly these settings, fit for a process or an actor."""
-        return hashlib.sha256(msgspec.msgpack.encode(self)).hexdigest()[:12]
+        """A short name for the server."""
+        canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)  # gpus=1 and gpus=1.0 are the same server
+        return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]
 
 
 class Scores(msgspec.Struct, frozen=True, array_like=True):
-    """A model's scores for some texts: for each, a probability per label, in the order of the model's head (of `LABELS` in mode
-    "generate"). `tokens` = read and written, `engine` = the program and device that it ran on."""
+    """A model's response.
+
+    Attributes:
+        probabilities: For each input, the probability of each label.
+        tokens: The number of tokens read and written.
+        engine: The server's release and settings, or its address.
+        top_labels: In mode "classify", the server's name for the most probable label of each input.
+    """
 
     probabilities: list[list[float]]
     tokens: int
     engine: str
+    top_labels: tuple[str, ...] = ()
 
 
 class Engines(Protocol):
-    """Engines by their settings; one is started when it is first asked."""
+    """The servers of a process or a cluster. A server starts when it is first needed."""
 
-    async def score(self, settings: EngineSettings, texts: Sequence[str]) -> Scores | VerifierFault:
-        """Score texts, in one batch with other requests. Cancelling it takes its work back from the engine.
-
-        There is no time-out here: the caller sets one. What goes wrong with the engine is a fault, never raised.
-        """
+    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+        """Score the inputs. The caller sets the timeout, and cancellation aborts the request in the server."""

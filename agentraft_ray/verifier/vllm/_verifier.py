@@ -1,38 +1,29 @@
-"""A model of your own as a verifier, served by vLLM: a head over the classes of errors, or any instruct model that answers with one
-letter."""
+"""A verifier that runs on vLLM: a classifier over the error classes, or an instruct model that answers with one letter."""
 
 from __future__ import annotations
 
-import asyncio
-import math
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, Unpack
 
 from agentraft_ray._blocking import in_thread
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
-from agentraft_ray._providers.connections import current_visit
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
-from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.taxonomy import Advice, Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerificationResult, VerifierFault
 from agentraft_ray.verifier._content import render, windows
 from agentraft_ray.verifier._prompt import PASS, RENDERING_VERSION, classifier_texts, question, user_prompt
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier._untrusted_text import visible
 from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
-from agentraft_ray.verifier.vllm._http import HTTPEngine
-from agentraft_ray.verifier.vllm._models import ServedModel, open_model
-from agentraft_ray.verifier.vllm._process import local_engines
-from agentraft_ray.verifier.vllm._prompts import LABEL_PROMPT_VERSION, form_of, without_specials
-from agentraft_ray.verifier.vllm._settings import Engines, EngineSettings, Mode, Scores
+from agentraft_ray.verifier.vllm._prompts import LABEL_PROMPT_VERSION, without_specials
+from agentraft_ray.verifier.vllm._served_model import ServedModel
+from agentraft_ray.verifier.vllm._settings import EngineOptions, EngineSettings, Scores
 
 __all__ = ["VLLMVerifier"]
 
 _LIMITS = Limits()
-_SOURCE = "vllm"
 # In mode "generate", characters of a window and as many of its context: two for each token that the model reads besides its instructions.
 _WINDOW_CHARS_MIN, _WINDOW_CHARS_MAX = 200, 6_000
 _INSTRUCTION_TOKENS = 600
@@ -56,93 +47,83 @@ class _Judged(NamedTuple):
 
 
 class VLLMVerifier(ThresholdVerifier):
-    """Asks a model that vLLM serves, with one pass over the text per verdict.
+    """A verifier that scores each output with a model on vLLM's server.
 
-    `model` is a directory in the form of Hugging Face, such as ``agentraft verifier train`` writes, or the id of a model that was fetched
-    from a hub (``hf download``); by default what AGENTRAFT_VERIFIER_MODEL names, unless AGENTRAFT_VERIFIER_PROVIDER says that it is another
-    provider's. `mode` "classify" needs a head over ``PASS`` and classes of errors; "generate" takes any instruct model, which answers with
-    one letter. Both give a probability per class: an output is rejected, as the likeliest class, when the probability that nothing is wrong
-    is under `pass_threshold` (0.5).
+    The model gives a probability for each error class and for a pass. If the latter is below `pass_threshold`, the output is rejected with
+    the most probable class. Without `base_url`, AgentRaft runs ``vllm serve``: as a child of this process, or in engine actors on a
+    cluster. Verifiers with the same model and options share a server, and so do LoRA adapters of one base model.
 
-    The engine is one of this process (a child of it, started when it is first asked, shared by all verifiers with the same settings),
-    on a cluster an actor with a GPU where there are any, or, with `base_url`, an OpenAI-compatible server that runs elsewhere
-    (``vllm serve``), whose name for the model is `served_name`. There, models that were trained to judge are known by their names and asked
-    in their own form: MiniCheck, Granite Guardian 3, Llama Guard. `options` are those of `EngineSettings`.
+    Args:
+        model: The directory of a model or LoRA adapter, or the id of one in the local Hugging Face cache. Defaults to
+            AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names another provider.
+        mode: "classify" for a sequence classifier whose labels are ``PASS`` and error classes, or "generate" for an instruct model.
+        base_url: The address of a server that you run. There, MiniCheck, Granite Guardian 3 and Llama Guard are recognized by name and
+            prompted in their own formats.
+        served_name: That server's name for the model. Defaults to `model`.
+        api_key: That server's API key.
+        pass_threshold: The lowest probability that passes. Defaults to 0.5.
+        max_windows: The verifier abstains on an output that needs more prompts than this.
+        limits: Limits on the requests to the server at `base_url`.
+        **options: The server's settings, such as `gpus`, `scaling` and `max_prompt_tokens`.
 
-    Raises InvalidConfig for a model that is not there, not whole or of another kind, and for settings out of range;
-    VerifierUnavailable where no model is named.
+    Raises:
+        InvalidConfig: The model is missing, incomplete or of another kind, or a setting is invalid.
+        VerifierUnavailable: No model is named.
     """
 
     def __init__(
         self,
         model: str | os.PathLike[str] | None = None,
         *,
-        mode: Mode = "classify",
+        mode: Literal["classify", "generate"] = "classify",
         base_url: str | None = None,
         served_name: str | None = None,
         api_key: str | None = None,
         pass_threshold: float | None = None,
         max_windows: int = 64,
         limits: ProviderLimits | None = None,
-        revision: str = "",
-        max_prompt_tokens: int | None = None,
-        **options: Any,
+        **options: Unpack[EngineOptions],
     ) -> None:
-        wanted = model or _named_by_environment()
-        self._form = form_of(os.fspath(wanted)) if base_url is not None else None
-        mode = "generate" if self._form else mode
-        self._served: ServedModel = open_model(wanted, mode, revision, is_elsewhere=base_url is not None)
-        if self._form is not None:
-            self._served = replace(self._served, labels=(PASS, self._form.error_type.value))
-        self._settings = _settings(self._served, mode, revision, max_prompt_tokens, options)
+        if mode not in ("classify", "generate"):
+            raise InvalidConfig(f"mode must be 'classify' or 'generate', got {mode!r}.")
+        self._model = ServedModel(model or _named_by_environment(), mode, base_url, served_name, api_key, limits, options)
+        self._settings, self._form = self._model.settings, self._model.form
         if max_windows < 1:
             raise InvalidConfig(f"max_windows={max_windows} must be at least 1")
         self._max_windows = max_windows
-        self._http: HTTPEngine | None = None
-        if base_url is not None:
-            self._http = HTTPEngine(
-                base_url, served_name or os.fspath(wanted), self._served.labels, self._settings, api_key, limits, self._form
-            )
         self._set_threshold(pass_threshold)
 
     @settable
     def name(self) -> str:
-        digest = self._served.digest[:12]
-        return f"vllm:{self._served.name}@{digest}" if digest else f"vllm:{self._served.name}"
+        return self._model.name
 
     @property
     def identity(self) -> str:
         facts = [self._settings.flags, f"prompt={self._prompt_version}", f"pass_threshold={self._threshold:g}"]
-        if self._http:
-            facts.append(f"served at {self._http.where}")
+        if self._model.host:
+            facts.append(f"served at {self._model.host}")
         return f"{self.name}({', '.join(facts)})"
 
     def engines(self) -> tuple[EngineSettings, ...]:
-        return () if self._http is not None else (self._settings,)
+        return self._model.engines()
 
     def missing(self) -> tuple[str, ...]:
-        if self._http is not None:
-            return self._http.missing()
-        message = describe_missing(f"The verifier {self.name}", "vllm")
-        return (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",) if message else ()
+        return self._model.missing()
 
     def __repr__(self) -> str:
         return f"<VLLMVerifier {self.name}>"
 
     async def start(self) -> None:
-        """Start the engine of this process and wait for it, instead of when the first verdict is asked for.
+        """Start the server in this process and wait for it, instead of at the first verdict.
 
-        Raises InvalidConfig when it cannot start.
+        Raises:
+            InvalidConfig: The server cannot start.
         """
-        if self._http is None:
-            found = await local_engines().ready(self._settings)
-            if isinstance(found, VerifierFault):
-                raise InvalidConfig(found.message)
+        await self._model.start()
 
     def close(self) -> None:
-        """End the engine of this process, for all verifiers with the same settings; it ends with the process anyway."""
-        if self._http is None:
-            local_engines().close(self._settings)
+        """Stop the server of this process, for all verifiers that share it. It also stops when the process ends."""
+        self._model.close()
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -159,7 +140,7 @@ class VLLMVerifier(ThresholdVerifier):
             return VerificationResult.abstain(reasoning, evidence=notes, **facts)
         try:
             with spending.call(Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))) as call:
-                answer = await self._score(texts, _left_s(request, started))
+                answer = await self._model.score(texts, _left_s(request, started))
                 call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
         except BudgetExhausted as short:
             return VerificationResult.fault(str(short), short_of=short.fields["resource"], evidence=notes, **facts)
@@ -168,12 +149,7 @@ class VLLMVerifier(ThresholdVerifier):
             unable = VerificationResult.abstain if answer.kind.advice is Advice.ASK_ANOTHER else VerificationResult.fault
             return unable(f"the model gave no verdict ({answer.kind.value}): {answer.message}", failure=answer, evidence=notes, **facts)
         facts["prompt"] = f"{self._prompt_version}@{answer.engine}"
-        try:
-            judged = self._judged(answer, len(texts))
-        except ValueError as problem:
-            failure = VerifierFault(FaultKind.MALFORMED, str(problem), _SOURCE)
-            return VerificationResult.fault(f"the model's scores are no verdict: {problem}", failure=failure, evidence=notes, **facts)
-        return self._verdict(judged, len(texts), notes, facts)
+        return self._verdict(self._judged(answer), len(texts), notes, facts)
 
     # --- what it is asked --------------------------------------------------------------------------------------------------------
 
@@ -195,30 +171,12 @@ class VLLMVerifier(ThresholdVerifier):
         texts = [without_specials(user_prompt(context, part, number, len(parts), "one letter")) for number, part in enumerate(parts, 1)]
         return _Question(texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out))
 
-    async def _score(self, texts: Sequence[str], left_s: float) -> Scores | VerifierFault:
-        visit = current_visit()
-        if self._http is not None:
-            return await self._http.score(visit, texts, left_s)
-        with visit.waiting():
-            try:
-                async with asyncio.timeout(left_s) as timer:
-                    engines: Engines = visit.connections.engines or local_engines()
-                    return await engines.score(self._settings, texts)
-            except TimeoutError:
-                if not timer.expired():
-                    raise
-                return VerifierFault(FaultKind.TIMEOUT, f"no answer within {left_s:.3g} s", _SOURCE)
-
     # --- what it says ------------------------------------------------------------------------------------------------------------
 
-    def _judged(self, scores: Scores, count: int) -> _Judged:
-        """The worst of the windows. Raises ValueError for numbers that are no probabilities of our labels."""
-        if len(scores.probabilities) != count:
-            raise ValueError(f"{len(scores.probabilities)} scores came for {count} texts")
-        found = [dict(zip(self._served.labels, one, strict=True)) for one in scores.probabilities]
-        if not all(0.0 <= share < math.inf for one in found for share in one.values()):  # NaN is neither
-            raise ValueError("they are no probabilities")
-        where = min(range(count), key=lambda at: found[at][PASS])
+    def _judged(self, scores: Scores) -> _Judged:
+        """Return the worst of the windows."""
+        found = [dict(zip(self._model.labels, one, strict=True)) for one in scores.probabilities]
+        where = min(range(len(found)), key=lambda at: found[at][PASS])
         wrong = {label: share for label, share in found[where].items() if label != PASS}
         return _Judged(min(1.0, max(0.0, found[where][PASS])), max(wrong, key=wrong.__getitem__), where)
 
@@ -245,23 +203,6 @@ def _named_by_environment() -> str:
             provider=LOCAL,
         )
     return found
-
-
-def _settings(served: ServedModel, mode: Mode, revision: str, max_prompt_tokens: int | None, options: dict[str, Any]) -> EngineSettings:
-    try:
-        made = EngineSettings(
-            model=served.model,
-            mode=mode,
-            revision=revision,
-            digest=served.digest,
-            max_prompt_tokens=max_prompt_tokens or served.max_prompt_tokens,
-            **options,
-        )
-    except TypeError as problem:
-        known = ", ".join(one for one in EngineSettings.__struct_fields__ if one not in ("model", "mode", "digest"))
-        raise InvalidConfig(f"{problem}; a vLLM verifier takes {known}") from None
-    made.check()
-    return made
 
 
 def _left_s(request: VerifyInput, started: float) -> float:

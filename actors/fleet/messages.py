@@ -1,0 +1,148 @@
+"""The messages among the fleet controller, verifier actors and engine actors."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from agentraft_ray.actors.fleet.status import Disagreement, FleetStatus
+from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
+
+__all__ = [
+    "MAX_DISAGREEMENTS",
+    "CommandReply",
+    "FleetCommand",
+    "FleetReport",
+    "FleetTable",
+    "FleetUpdate",
+    "Route",
+    "ScoreReply",
+    "ScoreRequest",
+    "ShadowResults",
+    "Version",
+    "VersionRef",
+]
+
+MAX_DISAGREEMENTS = 100
+
+
+class ScoreRequest(msgspec.Struct, frozen=True):
+    """Inputs for a replica. `settings` selects the adapter."""
+
+    settings: EngineSettings
+    inputs: list[Input]
+
+
+class ScoreReply(msgspec.Struct, frozen=True):
+    """Scores or a fault. With neither, the replica did not accept the request."""
+
+    scores: Scores | None = None
+    fault: VerifierFault | None = None
+
+
+class Route(msgspec.Struct, frozen=True):
+    """The names of a model's ready replicas. `fault` is set if none is ready and a start has failed."""
+
+    replicas: tuple[str, ...] = ()
+    fault: VerifierFault | None = None
+
+
+class VersionRef(NamedTuple):
+    """Identifies a pickled verifier. Verifiers with one identity can still differ, for example in their GPU share."""
+
+    id: str
+    digest: str
+
+
+class Version(msgspec.Struct, frozen=True):
+    """A version of a deployed verifier. `id` is a digest of `identity`, and is the same in every process."""
+
+    id: str
+    identity: str
+    pickled: bytes
+    engines: tuple[EngineSettings, ...]
+
+    @property
+    def ref(self) -> VersionRef:
+        """The key of this version in the table."""
+        return VersionRef(self.id, hashlib.sha256(self.pickled).hexdigest())
+
+
+class FleetTable(msgspec.Struct, frozen=True):
+    """The state that the controller distributes to verifier actors.
+
+    Attributes:
+        revision: Increases with every change.
+        routes: The route of each server key.
+        versions: The pickled verifier of each version, including versions that are about to be used.
+        live: The version that decides, by verifier name.
+        shadows: The shadow version, by verifier name.
+    """
+
+    revision: int = 0
+    routes: dict[str, Route] = {}
+    versions: dict[VersionRef, bytes] = {}
+    live: dict[str, VersionRef] = {}
+    shadows: dict[str, VersionRef] = {}
+
+
+class FleetCommand(msgspec.Struct, frozen=True):
+    """A call of a method of `Fleet`."""
+
+    action: Literal["deploy", "shadow", "promote", "discard_shadow", "status"]
+    name: str = ""
+    version: Version | None = None
+
+
+class CommandReply(msgspec.Struct, frozen=True):
+    """The status after a command, and the reason if the command failed."""
+
+    status: FleetStatus
+    error: str = ""
+
+
+class ShadowResults(msgspec.Struct):
+    """Comparisons between two versions. The keys of `counts` are fields of `ShadowStatus`."""
+
+    name: str
+    live: str
+    shadow: str
+    counts: dict[str, int] = {}
+    disagreements: list[Disagreement] = []
+
+    def add(self, counts: dict[str, int], disagreements: list[Disagreement]) -> None:
+        """Add further comparisons, and keep the latest disagreements."""
+        for outcome, count in counts.items():
+            self.counts[outcome] = self.counts.get(outcome, 0) + count
+        if disagreements:
+            self.disagreements = [*self.disagreements, *disagreements][-MAX_DISAGREEMENTS:]
+
+
+class FleetUpdate(msgspec.Struct, frozen=True):
+    """The controller's periodic call to a verifier actor: the table if it has changed, and replies by command id."""
+
+    table: FleetTable | None
+    replies: dict[str, CommandReply]
+
+
+class FleetReport(msgspec.Struct, frozen=True):
+    """A verifier actor's response to a `FleetUpdate`.
+
+    Attributes:
+        revision: The revision of its table.
+        required: The models of the pipelines that it has loaded.
+        queue_depths: The mean number of waiting and running requests for each model since the previous report.
+        loaded: The versions that it has tried to load, each with its error or "".
+        shadow_results: The comparisons since the previous report.
+        commands: New commands from programs that joined the cluster, by id.
+    """
+
+    revision: int
+    required: list[EngineSettings]
+    queue_depths: list[tuple[EngineSettings, float]]
+    loaded: dict[VersionRef, str]
+    shadow_results: list[ShadowResults]
+    commands: dict[str, FleetCommand]

@@ -1,0 +1,82 @@
+"""A verifier whose version is chosen on the cluster, and can change while runs are in progress."""
+
+from __future__ import annotations
+
+import re
+from typing import Protocol, runtime_checkable
+
+from agentraft_ray._providers.connections import current_visit
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
+
+__all__ = ["DeployedVerifiers", "FleetVerifier"]
+
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+
+
+@runtime_checkable
+class DeployedVerifiers(Protocol):
+    """The deployed verifiers, as a verifier actor knows them."""
+
+    async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
+        """Return the id of the live version, and its verifier."""
+
+    def shadow(self, name: str, live: str, request: VerifyInput, verdict: VerificationResult) -> None:
+        """Start comparing the shadow version, if any, with a verdict of the version `live`. Returns immediately."""
+
+
+class FleetVerifier(Verifier):
+    """The live version of a verifier that was deployed with `cluster.fleet.deploy`.
+
+    The pipeline's fingerprint contains only the name, so runs continue when the version changes. Each certificate names the version that
+    decided: ``fleet:<name>:<version id>:<name of the verifier>``.
+
+    It verifies the outputs of steps on a cluster. Anywhere else, including guards and ``ctx.call(verify=)``, it returns a fault.
+
+    Args:
+        name: The name under which the verifier is deployed.
+
+    Raises:
+        InvalidConfig: The name is invalid.
+    """
+
+    def __init__(self, name: str) -> None:
+        if not _NAME.fullmatch(name):
+            raise InvalidConfig(f"name must be 1 to 64 letters, digits, dots, hyphens or underscores, got {name!r}.")
+        self._deployed_name = name
+
+    @settable
+    def name(self) -> str:
+        return f"fleet:{self._deployed_name}"
+
+    @settable
+    def has_score(self) -> bool:
+        return False  # a threshold belongs to one version, so calibrate the verifier before it is deployed
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        found = await self._live_version()
+        if isinstance(found, VerifierFault):
+            return VerificationResult.fault(found.message, failure=found, verifier=self.name)
+        version, verifier = found
+        verdict = await ask(verifier, request)
+        current_visit().connections.engines.shadow(self._deployed_name, version, request, verdict)
+        return verdict.by(f"{self.name}:{version}:{verdict.verifier}")
+
+    async def second_opinion(self, request: VerifyInput, previous: str) -> VerificationResult | None:
+        found = await self._live_version()
+        if isinstance(found, VerifierFault):
+            return None
+        version, verifier = found
+        if previous.startswith(f"{self.name}:"):
+            previous = previous.split(":", 3)[-1]
+        verdict = await verifier.second_opinion(request, previous)
+        return verdict and verdict.by(f"{self.name}:{version}:{verdict.verifier or verifier.name}")
+
+    async def _live_version(self) -> tuple[str, Verifier] | VerifierFault:
+        fleet = current_visit().connections.engines
+        if not isinstance(fleet, DeployedVerifiers):
+            message = f"{self.name} must verify a step on a cluster. Pass cluster= to wrap(), or use the deployed verifier directly."
+            return VerifierFault(FaultKind.UNAVAILABLE, message, self.name)
+        return await fleet.live_version(self._deployed_name)

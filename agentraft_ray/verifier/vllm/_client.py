@@ -1,0 +1,181 @@
+"""The HTTP client for vLLM's server, whether AgentRaft or the user runs it."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._tracebacks import brief
+from agentraft_ray.extras import require_extra
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS, JudgeForm, label_shares
+from agentraft_ray.verifier.vllm._settings import Input, Mode, Scores
+
+__all__ = ["ServerClient"]
+
+_MAX_LOGPROBS = 20  # per token; vLLM's default limit
+_MAX_BODY_BYTES = 16 * 1024 * 1024
+_KEEP_ALIVE_S = 3.0  # vLLM closes idle connections after 5 s, and a request on a closing connection fails
+
+
+class _StatusError(Exception):
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class ServerClient:
+    """A connection pool for one server. It belongs to the event loop that opened it, and sets no timeout on responses."""
+
+    def __init__(self, base_url: str, session: Any, source: str) -> None:
+        self._base_url = base_url
+        self._session = session
+        self._source = source
+
+    @classmethod
+    async def open(cls, address: str, source: str, *, api_key: str | None = None, connect_timeout_s: float | None = None) -> ServerClient:
+        """Create a client.
+
+        Args:
+            address: The server's URL, or the absolute path of its Unix socket.
+            source: The name of the server in faults.
+            api_key: The bearer token.
+            connect_timeout_s: The time limit for opening a connection, in seconds.
+
+        Raises:
+            MissingExtra: aiohttp is not installed.
+        """
+        require_extra("The vLLM client", "vllm-client")
+        aiohttp = await runtime_threads.run(importlib.import_module, "aiohttp")
+        is_socket = address.startswith("/")
+        pool = {"limit": 0, "keepalive_timeout": _KEEP_ALIVE_S}
+        session = aiohttp.ClientSession(
+            connector=aiohttp.UnixConnector(address, **pool) if is_socket else aiohttp.TCPConnector(**pool),
+            headers={"Authorization": f"Bearer {api_key}"} if api_key else {},
+            timeout=aiohttp.ClientTimeout(total=None, connect=connect_timeout_s),
+        )
+        return cls("http://localhost" if is_socket else address, session, source)
+
+    async def close(self) -> None:
+        """Close all connections."""
+        await self._session.close()
+
+    async def score(
+        self, model: str, mode: Mode, inputs: Sequence[Input], engine: str, form: JudgeForm | None = None
+    ) -> Scores | VerifierFault:
+        """Score the inputs without truncating them. Cancellation closes the connection, and vLLM then aborts the request.
+
+        Args:
+            model: The server's name for the model or adapter.
+            mode: Selects the endpoint.
+            inputs: Texts, or pairs of texts in mode "score".
+            engine: The value of `Scores.engine`.
+            form: The prompt format of a third-party judge, in mode "generate".
+        """
+        try:
+            if mode == "classify":
+                scores = await self._classify(model, inputs, engine)
+            elif mode == "score":
+                scores = await self._score_pairs(model, inputs, engine)
+            else:
+                scores = await self._generate(model, inputs, engine, form)
+        except Exception as error:  # noqa: BLE001 - the boundary to aiohttp and to the server's JSON
+            return self._fault(error)
+        return scores
+
+    async def version(self) -> str | VerifierFault:
+        """Return the server's release."""
+        try:
+            return str((await self._request("GET", "/version"))["version"])
+        except Exception as error:  # noqa: BLE001 - as above
+            return self._fault(error)
+
+    async def load_adapter(self, name: str, path: str) -> VerifierFault | None:
+        """Load a LoRA adapter. A server that already has an adapter with this name returns status 400."""
+        try:
+            await self._request("POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": path})
+        except Exception as error:  # noqa: BLE001 - as above
+            return self._fault(error)
+        return None
+
+    async def _classify(self, model: str, texts: Sequence[Input], engine: str) -> Scores:
+        response = await self._request("POST", "/classify", {"model": model, "input": list(texts)})
+        rows = _rows(response)
+        probabilities = [[float(share) for share in row["probs"]] for row in rows]
+        return Scores(probabilities, _tokens(response), engine, tuple(str(row["label"]) for row in rows))
+
+    async def _score_pairs(self, model: str, pairs: Sequence[Input], engine: str) -> Scores:
+        # The activation depends on the model's configuration, so request the logit.
+        texts = {"queries": [pair[0] for pair in pairs], "documents": [pair[1] for pair in pairs]}
+        response = await self._request("POST", "/score", {"model": model, "use_activation": False, **texts})
+        return Scores([[_sigmoid(float(row["score"]))] for row in _rows(response)], _tokens(response), engine)
+
+    async def _generate(self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None) -> Scores:
+        bodies = [{"model": model, **(form.body(str(text)) if form else _letter_body(str(text)))} for text in texts]
+        requests = [asyncio.ensure_future(self._request("POST", "/v1/chat/completions", body)) for body in bodies]
+        try:
+            responses = await asyncio.gather(*requests)
+        finally:
+            for request in requests:
+                request.cancel()
+        answers = [response["choices"][0]["logprobs"]["content"] for response in responses]
+        probabilities = [form.shares(tokens) if form else _letter_shares(tokens) for tokens in answers]
+        return Scores(probabilities, sum(map(_tokens, responses)), engine)
+
+    async def _request(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> Mapping[str, Any]:
+        async with self._session.request(method, self._base_url + path, json=body) as response:
+            if (response.content_length or 0) > _MAX_BODY_BYTES:
+                raise ValueError(f"the response has {response.content_length} bytes")
+            try:
+                found = await response.json(content_type=None)
+            except ValueError:
+                found = {"message": (await response.text())[:500]}
+        found = found if isinstance(found, dict) else {}
+        if response.status != 200:
+            raise _StatusError(response.status, _error_message(found))
+        return found
+
+    def _fault(self, error: Exception) -> VerifierFault:
+        from agentraft_ray._providers.base import fault_of_raise, fault_of_status  # noqa: PLC0415 - it imports all providers
+
+        if isinstance(error, _StatusError):
+            return fault_of_status(error.status, str(error), self._source, {})
+        if isinstance(error, (LookupError, TypeError, ValueError, AttributeError)):
+            return VerifierFault(FaultKind.MALFORMED, f"the server's response has no scores: {brief(error)}", self._source)
+        return fault_of_raise(error, self._source)
+
+
+def _letter_body(text: str) -> dict[str, Any]:
+    return {
+        "messages": [{"role": "system", "content": LABEL_SYSTEM}, {"role": "user", "content": text}],
+        "temperature": 0.0,
+        "max_tokens": 1,
+        "logprobs": True,
+        "top_logprobs": _MAX_LOGPROBS,
+        "structured_outputs": {"choice": list(LETTERS)},
+    }
+
+
+def _letter_shares(tokens: Sequence[Mapping[str, Any]]) -> list[float]:
+    return label_shares((one["token"], float(one["logprob"])) for one in tokens[0]["top_logprobs"])
+
+
+def _rows(response: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    return sorted(response["data"], key=lambda row: row["index"])
+
+
+def _tokens(response: Mapping[str, Any]) -> int:
+    return int(response["usage"]["total_tokens"])
+
+
+def _sigmoid(logit: float) -> float:
+    return 0.5 * (1.0 + math.tanh(logit / 2))  # this form cannot overflow
+
+
+def _error_message(body: Mapping[str, Any]) -> str:
+    error = body.get("error")
+    return str(error.get("message") if isinstance(error, dict) else body.get("message") or body.get("detail") or body)

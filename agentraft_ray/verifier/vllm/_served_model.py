@@ -1,0 +1,227 @@
+"""A model behind a vLLM server, as verifiers use it: its files, its identity, and the route of its requests."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any, Unpack
+from urllib.parse import urlsplit
+
+from agentraft_ray._providers.connections import Visit, current_visit
+from agentraft_ray.errors import InvalidConfig, MissingExtra
+from agentraft_ray.extras import describe_missing
+from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier._prompt import PASS
+from agentraft_ray.verifier.vllm._client import ServerClient
+from agentraft_ray.verifier.vllm._models import Kind, ModelFiles, label_of, open_model
+from agentraft_ray.verifier.vllm._prompts import form_of
+from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
+from agentraft_ray.verifier.vllm._settings import EngineOptions, Engines, EngineSettings, Input, Mode, Scores
+
+__all__ = ["ServedModel", "VLLMPairClassifier"]
+
+_SOURCE = "vllm"
+_DEFAULT_MAX_LORA_RANK = 64
+_SUM_TOLERANCE = 0.02
+
+
+class ServedModel:
+    """A model on a server that AgentRaft runs, or with `base_url` on the user's server. See `VLLMVerifier` for the arguments.
+
+    Attributes:
+        labels: The label of each probability in a response.
+        settings: The settings of the model's server.
+        form: The prompt format of a known third-party judge, or None.
+    """
+
+    def __init__(
+        self,
+        model: str | os.PathLike[str],
+        kind: Kind,
+        base_url: str | None,
+        served_name: str | None,
+        api_key: str | None,
+        limits: ProviderLimits | None,
+        options: EngineOptions,
+    ) -> None:
+        self.form = form_of(os.fspath(model)) if base_url is not None and kind != "pairs" else None
+        kind = "generate" if self.form else kind
+        files = open_model(model, kind, options.get("revision", ""), is_remote=base_url is not None)
+        self._files = replace(files, labels=(PASS, self.form.error_type.value)) if self.form else files
+        self.labels = self._files.labels
+        self.settings = _settings(self._files, kind, options)
+        self._base_url = "" if base_url is None else _checked_url(base_url)
+        self._served_name = served_name or os.fspath(model)
+        self._api_key = api_key
+        self._limits = limits or ProviderLimits()
+
+    @property
+    def name(self) -> str:
+        """The model's name, with the digests of its weights."""
+        digests = "+".join(digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest)
+        return f"vllm:{self._files.name}@{digests}" if digests else f"vllm:{self._files.name}"
+
+    @property
+    def host(self) -> str:
+        """The host and port of the user's server, or "" if AgentRaft runs the server."""
+        return urlsplit(self._base_url).netloc.rpartition("@")[2]
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        """See `Verifier.engines`."""
+        return () if self._base_url else (self.settings,)
+
+    def missing(self) -> tuple[str, ...]:
+        """See `Verifier.missing`."""
+        if self._base_url or self.settings.command:
+            message = describe_missing(f"The verifier {self.name}", "vllm-client")
+            return (message,) if message else ()
+        message = describe_missing(f"The verifier {self.name}", "vllm")
+        return (f"{message} (for a machine without a GPU see docs/vllm.md), or pass base_url=",) if message else ()
+
+    async def start(self) -> None:
+        """Start the server in this process and wait for it, instead of at the first request.
+
+        Raises:
+            InvalidConfig: The server cannot start, or cannot load the adapter.
+        """
+        if not self._base_url:
+            result = await local_engines().score(self.settings, probe_inputs(self.settings))
+            if isinstance(result, VerifierFault):
+                raise InvalidConfig(result.message)
+
+    def close(self) -> None:
+        """Stop the server of this process, for all models that share it. It also stops when the process ends."""
+        if not self._base_url:
+            local_engines().close(self.settings)
+
+    async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+        """Return valid probabilities for every input, or a fault."""
+        visit = current_visit()
+        with visit.waiting():
+            result = await (self._score_remotely if self._base_url else self._score_on_engines)(visit, inputs, timeout_s)
+        flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
+        return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
+
+    async def _score_on_engines(self, visit: Visit, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+        engines: Engines = visit.connections.engines or local_engines()
+        try:
+            async with asyncio.timeout(timeout_s) as timer:
+                return await engines.score(self.settings, inputs)
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", _SOURCE)
+
+    async def _score_remotely(self, visit: Visit, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+        """Send the request through the rate limiter and the breaker that every provider has."""
+        connections, started, endpoint = visit.connections, time.monotonic(), f"vllm:{self._served_name}@{self.host}"
+
+        async def connect() -> ServerClient:
+            source, timeout_s = f"vllm:{self.host}", self._limits.connect_timeout_s
+            return await ServerClient.open(self._base_url, source, api_key=self._api_key, connect_timeout_s=timeout_s)
+
+        try:
+            client = await connections.client((_SOURCE, self._base_url, self._api_key), connect)
+        except MissingExtra as error:
+            return VerifierFault(FaultKind.UNAVAILABLE, str(error), endpoint)
+        assert isinstance(client, ServerClient)
+
+        async def send(_timeout_s: float) -> Scores | VerifierFault:  # the rate limiter enforces the timeout
+            return await client.score(self._served_name, self.settings.mode, inputs, f"vllm-at-{self.host}", self.form)
+
+        limiter = connections.rate_limiter(endpoint, self._limits)
+        return await limiter.ask(connections.guard, send, max(0.0, timeout_s - (time.monotonic() - started)))
+
+    def _flaw(self, scores: Scores, count: int) -> str:
+        if len(scores.probabilities) != count:
+            return f"the server returned {len(scores.probabilities)} results for {count} inputs"
+        for row in scores.probabilities:
+            if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):  # NaN fails too
+                return f"the model must return {len(self.labels)} probabilities, got {row}"
+            if len(row) > 1 and abs(sum(row) - 1) > _SUM_TOLERANCE:
+                return f"the model's probabilities must sum to 1, got {sum(row):.3f}. Use a head with a softmax."
+        for row, named in zip(scores.probabilities, scores.top_labels, strict=False):
+            if label_of(named) != label_of(expected := self.labels[row.index(max(row))]):
+                return f"the server returned the label {named} instead of {expected}. Check that it serves this model."
+        return ""
+
+
+class VLLMPairClassifier(ServedModel):
+    """A sequence classifier for pairs of texts, such as (evidence, sentence), served by vLLM.
+
+    vLLM passes token types only to models with a single label, whose probability is the sigmoid of the logit. A model with several labels
+    must not depend on token types: RoBERTa, ModernBERT, or a BERT whose tokenizer omits ``token_type_ids`` from ``model_input_names``.
+
+    Args:
+        model: A directory, or the id of a model in the local Hugging Face cache. The files are needed with `base_url` too.
+        base_url: The address of a server that you run. By default, AgentRaft runs the server.
+        served_name: That server's name for the model. By default, `model`.
+        api_key: That server's API key.
+        limits: Limits on the requests to that server.
+        **options: See `EngineSettings`.
+
+    Raises:
+        InvalidConfig: The model is incomplete or cannot be served exactly, or an option is invalid.
+    """
+
+    def __init__(
+        self,
+        model: str | os.PathLike[str],
+        *,
+        base_url: str | None = None,
+        served_name: str | None = None,
+        api_key: str | None = None,
+        limits: ProviderLimits | None = None,
+        **options: Unpack[EngineOptions],
+    ) -> None:
+        super().__init__(model, "pairs", base_url, served_name, api_key, limits, options)
+
+    @property
+    def identity(self) -> str:
+        """The name and all settings that can change a score."""
+        return f"{self.name}({self.settings.flags}{f', served at {self.host}' if self.host else ''})"
+
+    async def classify(self, pairs: Sequence[tuple[str, str]], timeout_s: float) -> Scores | VerifierFault:
+        """Classify pairs of texts in one request.
+
+        Args:
+            pairs: The pairs. They are never truncated: a pair that is too long causes a fault of kind `TOO_LONG`.
+            timeout_s: The time limit, in seconds.
+
+        Returns:
+            For each pair, the probability of each of `labels`. A fault if the server gave no valid response.
+        """
+        if not pairs:
+            return Scores([], 0, "")
+        separator = self._files.separator
+        return await self.score([separator.join(pair) for pair in pairs] if separator else pairs, timeout_s)
+
+
+def _settings(files: ModelFiles, kind: Kind, options: EngineOptions) -> EngineSettings:
+    if unknown := options.keys() - EngineOptions.__annotations__.keys():
+        raise InvalidConfig(f"options must be among {', '.join(EngineOptions.__annotations__)}, got {', '.join(sorted(unknown))}.")
+    values: dict[str, Any] = {"max_prompt_tokens": files.max_prompt_tokens, **options}
+    for name in {"command", "server_args"} & values.keys():
+        if isinstance(values[name], str):
+            raise InvalidConfig(f"{name} must be a list of arguments, got the string {values[name]!r}.")
+        values[name] = tuple(map(str, values[name]))
+    if adapter := files.adapter:
+        values = {"adapter": adapter.path, "adapter_digest": adapter.digest, "max_lora_rank": _DEFAULT_MAX_LORA_RANK, **values}
+        if values["max_lora_rank"] < adapter.rank:
+            raise InvalidConfig(f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got {values['max_lora_rank']}.")
+    mode: Mode = kind if kind != "pairs" else "classify" if files.separator else "score"
+    settings = EngineSettings(model=files.model, mode=mode, digest=files.digest, **values)
+    settings.check()
+    return settings
+
+
+def _checked_url(base_url: str) -> str:
+    parts = urlsplit(base_url)
+    if parts.scheme not in ("http", "https") or not parts.netloc:
+        raise InvalidConfig(f"base_url must be an http:// or https:// address, got {base_url!r}.")
+    return base_url.rstrip("/").removesuffix("/v1")

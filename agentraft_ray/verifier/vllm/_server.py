@@ -1,0 +1,311 @@
+"""Supervision of ``vllm serve`` as a child process, used by a program without a cluster and by the engine actor.
+
+A server listens on a Unix socket in a private directory, because vLLM's ``--api-key`` does not protect ``/classify`` and ``/score``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import fcntl
+import logging
+import math
+import os
+import re
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import IO, NamedTuple
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._private_files import private_folder
+from agentraft_ray._providers.connections import connections_here
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.verifier.vllm._client import ServerClient
+from agentraft_ray.verifier.vllm._command import BASE_MODEL, describe, serve_command, serve_environment
+from agentraft_ray.verifier.vllm._models import check_adapter, servable_path
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Input, Scores
+
+__all__ = ["LocalEngines", "ServerState", "SupervisedServer", "local_engines", "probe_inputs"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_SOURCE = "vllm"
+_POLL_S = 0.2
+_EXIT_TIMEOUT_S = 10.0
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 5.0, 300.0
+_STABLE_S = 120.0  # a server that has run this long is restarted without a delay
+_PROBE_AFTER_S = 30.0  # without any response to requests
+_PROBE_TIMEOUT_S = 300.0
+_LOG_TAIL_BYTES = 64 * 1024
+_ERROR_LINE = re.compile(r"(?:\w*(?:Error|Exception): |Value error, |error: )(?!.*See root cause above).*")
+_ADVICE = {
+    "KV cache is needed": "Raise kv_bytes or gpus, or lower max_prompt_tokens.",
+    "greater than the derived max_model_len": "Lower max_prompt_tokens.",
+    "Free memory on device": "Another process uses the GPU. Give each verifier its share with gpus=.",
+}
+
+
+class ServerState(NamedTuple):
+    """The state of a server. It is starting if `engine` and `fault` are both empty.
+
+    Attributes:
+        engine: The description of a server that is ready.
+        fault: The reason why the latest start failed, until a start succeeds.
+        pid: The id of the server's process and process group, or 0.
+        restarts: The number of times that the server has ended or failed to start.
+    """
+
+    engine: str = ""
+    fault: VerifierFault | None = None
+    pid: int = 0
+    restarts: int = 0
+
+
+class _ServerError(AgentRaftError):
+    """The server has exited, hangs, or returns invalid scores."""
+
+
+def probe_inputs(settings: EngineSettings) -> list[Input]:
+    """Return a request that every working model can score."""
+    return [("Numbers: 3 and 8.", "8 is larger.") if settings.mode == "score" else "request: Numbers: 3 and 8. Larger: answer: 8"]
+
+
+class SupervisedServer:
+    """A vLLM server that starts immediately and is restarted until `close` is called. Usable from any thread and event loop."""
+
+    def __init__(self, settings: EngineSettings) -> None:
+        self.settings = settings.server
+        self.state = ServerState()
+        self._folder = _runtime_folder() / secrets.token_hex(8)
+        self._socket = str(self._folder / "socket")
+        self._unanswered_since = math.inf
+        self._ready_at: float | None = None
+        self._loop = asyncio.new_event_loop()
+        self._task = self._loop.create_task(self._supervise())
+        self._thread = threading.Thread(target=self._run_loop, name=f"vllm {settings.key}", daemon=True)
+        self._thread.start()
+
+    async def ready(self) -> VerifierFault | None:
+        """Wait until the server is ready, or return the reason why it cannot start."""
+        while not (state := self.state).engine and state.fault is None:  # noqa: ASYNC110 - another thread sets the state
+            await asyncio.sleep(_POLL_S)
+        return state.fault
+
+    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+        """See `Engines.score`. Waits for a server that is starting, and loads the adapter that `settings` names."""
+        if (fault := await self.ready()) is not None:
+            return fault
+        client = await connections_here().client((_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE))
+        assert isinstance(client, ServerClient)
+        name, engine = settings.adapter_digest or BASE_MODEL, self.state.engine
+        self._unanswered_since = min(self._unanswered_since, time.monotonic())
+        result = await client.score(name, settings.mode, inputs, engine)
+        if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
+            problem = await _load_adapter(client, settings)  # also fails if a concurrent request has loaded it
+            result = await client.score(name, settings.mode, inputs, engine)
+            if problem and isinstance(result, VerifierFault) and result.status == 404:
+                return problem
+        if isinstance(result, Scores):
+            self._unanswered_since = math.inf
+        return result
+
+    def close(self) -> None:
+        """Kill the server and wait for it to exit. Open requests fail."""
+        with contextlib.suppress(RuntimeError):  # already closed
+            self._loop.call_soon_threadsafe(self._task.cancel)
+        self._thread.join(2 * _EXIT_TIMEOUT_S)
+
+    def _run_loop(self) -> None:
+        with contextlib.closing(self._loop), contextlib.suppress(asyncio.CancelledError):
+            try:
+                self._loop.run_until_complete(self._task)
+            finally:
+                self.state = ServerState(fault=VerifierFault(FaultKind.CONNECTION, "the vLLM server was stopped", _SOURCE))
+
+    async def _supervise(self) -> None:
+        backoff_s, kind = 0.0, FaultKind.UNAVAILABLE
+        while True:
+            self._ready_at = None
+            try:
+                await self._run_once()
+            except (AgentRaftError, OSError) as error:
+                message = f"vLLM cannot serve {self.settings.model}: {error}"
+                _log.warning("%s", message)
+            if self._ready_at is not None:
+                kind = FaultKind.SERVER_ERROR  # the configuration has worked, so runs should wait for a restart
+                backoff_s = 0.0 if time.monotonic() - self._ready_at > _STABLE_S else backoff_s
+            fault = VerifierFault(kind, message, _SOURCE) if self._ready_at is None else None
+            self.state = ServerState(fault=fault, restarts=self.state.restarts + 1)
+            await asyncio.sleep(max(backoff_s, _MIN_BACKOFF_S) if fault is not None else backoff_s)
+            backoff_s = min(_MAX_BACKOFF_S, max(_MIN_BACKOFF_S, 2 * backoff_s))
+
+    async def _run_once(self) -> None:
+        """Start the server and watch it. Always ends with an exception that describes the failure."""
+        path = await runtime_threads.run(servable_path, self.settings)
+        async with contextlib.AsyncExitStack() as stack:
+            client = await ServerClient.open(self._socket, _SOURCE)
+            stack.push_async_callback(client.close)
+            async with _startup_lock(self.settings):
+                process = stack.enter_context(_spawn(self.settings, path, self._folder, self._socket))
+                self.state = self.state._replace(pid=process.pid)
+                version = await self._wait_for_start(process, client)
+            self._ready_at, self._unanswered_since = time.monotonic(), math.inf
+            self.state = self.state._replace(engine=describe(self.settings, path, version), fault=None)
+            await self._watch(process, client)
+
+    async def _wait_for_start(self, process: _Process, client: ServerClient) -> str:
+        try:
+            async with asyncio.timeout(self.settings.startup_timeout_s):
+                while isinstance(version := await client.version(), VerifierFault):
+                    process.check()
+                    await asyncio.sleep(_POLL_S)
+                await self._probe(client)
+        except TimeoutError:
+            raise _ServerError(f"the server did not start within {self.settings.startup_timeout_s:g} s. {process.last_error()}") from None
+        return version
+
+    async def _watch(self, process: _Process, client: ServerClient) -> None:
+        # /health stays positive while the engine hangs, so only a real request can detect that.
+        while True:
+            await asyncio.sleep(_POLL_S)
+            process.check()
+            if time.monotonic() - self._unanswered_since > _PROBE_AFTER_S:
+                try:
+                    async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                        await self._probe(client)
+                except TimeoutError:
+                    raise _ServerError(f"the server did not respond within {_PROBE_TIMEOUT_S:g} s") from None
+                self._unanswered_since = math.inf
+
+    async def _probe(self, client: ServerClient) -> None:
+        result = await client.score(BASE_MODEL, self.settings.mode, probe_inputs(self.settings), "")
+        if isinstance(result, VerifierFault):
+            raise _ServerError(f"a test request failed: {result.message}")
+        if not all(row and all(map(math.isfinite, row)) for row in result.probabilities):
+            raise _ServerError("the model returns invalid probabilities. Check that its head was trained.")
+
+
+async def _load_adapter(client: ServerClient, settings: EngineSettings) -> VerifierFault | None:
+    try:
+        await runtime_threads.run(check_adapter, settings)
+    except InvalidConfig as error:
+        return VerifierFault(FaultKind.UNAVAILABLE, str(error), _SOURCE)
+    fault = await client.load_adapter(settings.adapter_digest, settings.adapter)
+    if fault is None or not fault.status:
+        return fault
+    return VerifierFault(FaultKind.UNAVAILABLE, f"vLLM cannot load the adapter {settings.adapter}: {fault.message}", _SOURCE)
+
+
+class _Process:
+    """A child process and its output."""
+
+    def __init__(self, child: subprocess.Popen[bytes], output: IO[bytes]) -> None:
+        self.pid = child.pid
+        self._child = child
+        self._output = output
+
+    def check(self) -> None:
+        """Raise an error if the process has exited."""
+        if (code := self._child.poll()) is not None:
+            raise _ServerError(f"the server exited with code {code}. {self.last_error()}".strip())
+
+    def last_error(self) -> str:
+        """Return the last error in the output, with advice for known errors."""
+        descriptor = self._output.fileno()
+        tail = os.pread(descriptor, _LOG_TAIL_BYTES, max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)).decode(errors="replace")
+        line = (_ERROR_LINE.findall(tail) or tail.strip().splitlines() or [""])[-1]
+        return " ".join([line[:500], *(advice for text, advice in _ADVICE.items() if text in line)])
+
+
+@contextlib.contextmanager
+def _spawn(settings: EngineSettings, path: str, folder: Path, socket: str) -> Iterator[_Process]:
+    """Run the server under the watchdog, and kill its process group at the end."""
+    command = [sys.executable, "-I", str(Path(__file__).with_name("_watchdog.py")), str(folder), *serve_command(settings, path)]
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, private_folder(folder), ignore_errors=True)
+        output = stack.enter_context(tempfile.TemporaryFile())
+        child = subprocess.Popen(  # noqa: S603
+            [*command, "--uds", socket],
+            env=serve_environment(settings, folder),
+            stdin=subprocess.PIPE,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+        stack.callback(_kill_group, child)
+        yield _Process(child, output)
+
+
+def _kill_group(child: subprocess.Popen[bytes]) -> None:
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(child.pid, signal.SIGKILL)
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        child.communicate(timeout=_EXIT_TIMEOUT_S)
+
+
+@contextlib.asynccontextmanager
+async def _startup_lock(settings: EngineSettings) -> AsyncIterator[None]:
+    """Start the servers of a shared GPU one at a time. vLLM measures free memory while it starts, and would count its neighbor's."""
+    if settings.gpus >= 1:
+        yield
+        return
+    device = re.sub(r"[^\w-]", "_", os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0])
+    with (_runtime_folder() / f"gpu-{device}.lock").open("w") as file:
+        while True:  # the holder's startup timeout bounds the wait
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            await asyncio.sleep(_POLL_S)
+        yield
+
+
+def _runtime_folder() -> Path:
+    parent = tempfile.gettempdir()
+    if len(parent) > 50:  # the path of a Unix socket has at most 103 bytes
+        parent = "/tmp"  # noqa: S108 - only the owner can enter the folder
+    return private_folder(Path(parent, f"agentraft-vllm-{os.geteuid()}"), alone=True)
+
+
+class LocalEngines:
+    """The servers of this process. See `Engines`."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._servers: dict[EngineSettings, SupervisedServer] = {}
+
+    async def score(self, settings: EngineSettings, inputs: Sequence[Input]) -> Scores | VerifierFault:
+        """See `Engines.score`."""
+        return await self.server(settings).score(settings, inputs)
+
+    def server(self, settings: EngineSettings) -> SupervisedServer:
+        """Return the server for these settings, and start it if necessary."""
+        with self._lock:
+            if (key := settings.server) not in self._servers:
+                self._servers[key] = SupervisedServer(settings)
+            return self._servers[key]
+
+    def close(self, settings: EngineSettings | None = None) -> None:
+        """Stop the server for these settings, or all servers."""
+        with self._lock:
+            servers = [self._servers.pop(key) for key in list(self._servers) if settings is None or key == settings.server]
+        for server in servers:
+            server.close()
+
+
+_engines = LocalEngines()
+atexit.register(_engines.close)
+
+
+def local_engines() -> LocalEngines:
+    """Return the servers of this process."""
+    return _engines

@@ -1,0 +1,167 @@
+"""Supervision of a server process: startup errors, restarts, hangs, and that no process is left behind."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerdictKind
+from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.verifier.vllm import _command, _server
+from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
+from agentraft_ray.verifier.vllm._settings import EngineSettings
+from tests.actors.hosted import until
+from tests.fake_vllm import COMMAND, alive, events
+from tests.unit.test_served_models import adapter, model, weights
+from tests.unit.test_verifier_vllm import request
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(_server, "_POLL_S", 0.01)
+    monkeypatch.setattr(_server, "_MIN_BACKOFF_S", 0.05)
+    yield
+    local_engines().close()
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return model(tmp_path / "apple")
+
+
+def served(path: Path, **options: Any) -> tuple[VLLMVerifier, SupervisedServer]:
+    verifier = VLLMVerifier(path, command=COMMAND, **options)
+    return verifier, local_engines().server(verifier.engines()[0])
+
+
+async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
+    verifier, server = served(path)
+    assert (await verifier.verify(request("an apple"))).kind is VerdictKind.REJECT
+    first = server.state.pid
+    assert len(alive(first)) == 3  # the server, its child and the watchdog
+    os.kill(first, signal.SIGKILL)
+    await until(lambda: server.state.restarts == 1 and not alive(first), "the end of the group")
+    assert (await verifier.verify(request("a pear"))).passed
+    second = server.state.pid
+    verifier.close()
+    await until(lambda: not alive(second), "the end of the second group")
+
+
+async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None:
+    (path / "crash").write_text("ValueError: 2 GiB KV cache is needed.")
+    verifier, server = served(path)
+    with pytest.raises(InvalidConfig, match=r"exited with code 1\. ValueError: 2 GiB KV cache is needed\. Raise kv_bytes"):
+        await verifier.start()
+    assert (await verifier.verify(request())).failure.kind is FaultKind.UNAVAILABLE
+    (path / "crash").unlink()
+    await until(lambda: server.state.engine, "the next start")
+    assert (await verifier.verify(request())).passed
+
+
+async def test_failed_restart_is_an_outage(path: Path) -> None:
+    verifier, server = served(path)
+    await verifier.start()
+    (path / "crash").write_text("OSError: out of memory")
+    os.kill(server.state.pid, signal.SIGKILL)
+    await until(lambda: server.state.fault, "the failed restart")
+    assert (await verifier.verify(request())).failure.kind is FaultKind.SERVER_ERROR
+
+
+async def test_startup_timeout(path: Path) -> None:
+    (path / "loading").touch()
+    with pytest.raises(InvalidConfig, match=r"did not start within 0\.1 s"):
+        await served(path, startup_timeout_s=0.1)[0].start()
+
+
+async def test_cancellation_aborts_the_request(path: Path) -> None:
+    verifier, _ = served(path)
+    await verifier.start()
+    (path / "hold").touch()
+    verdict = asyncio.create_task(verifier.verify(request()))
+    await until(lambda: "held" in events(path), "the request")
+    verdict.cancel()
+    await until(lambda: "aborted" in events(path), "the abort")
+
+
+async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    verifier, server = served(path)
+    await verifier.start()
+    first = server.state.pid
+    os.kill(first, signal.SIGSTOP)
+    with monkeypatch.context() as patch:
+        patch.setattr(_server, "_PROBE_AFTER_S", 0.0)
+        patch.setattr(_server, "_PROBE_TIMEOUT_S", 0.05)
+        assert (await verifier.verify(request())).kind is VerdictKind.FAULT
+    await until(lambda: server.state.restarts and not alive(first), "the kill")
+    assert (await verifier.verify(request())).passed
+
+
+async def test_server_ends_when_its_owner_is_killed(path: Path) -> None:
+    program = f"""
+import os, time
+from agentraft_ray.verifier.vllm._server import SupervisedServer, EngineSettings
+server = SupervisedServer(EngineSettings(model={str(path)!r}, command={COMMAND!r}))
+while not server.state.engine:
+    time.sleep(0.01)
+if os.fork():  # the forked child keeps the watchdog's pipe open
+    print(server.state.pid, server._folder, flush=True)
+os.read(0, 1)
+os._exit(0)
+"""
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+        group, folder = owner.stdout.readline().split()
+        assert Path(folder).stat().st_mode & 0o077 == 0
+        assert alive(int(group))
+        owner.kill()
+        owner.wait()
+        await until(lambda: not alive(int(group)), "the end of the group")
+    assert not Path(folder).exists()
+
+
+async def test_servers_on_one_gpu_start_in_turn(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "test")
+    (path / "loading").touch()
+    served(path, gpus=0.5)
+    await until(lambda: events(path), "the first start")
+    second, waiting = served(model(tmp_path / "pear"), gpus=0.5)
+    await served(model(tmp_path / "plum"))[0].start()  # a server with a GPU of its own does not wait
+    assert waiting.state.pid == 0
+    (path / "loading").unlink()
+    await second.start()
+
+
+async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(path: Path, tmp_path: Path) -> None:
+    (pear, server), (plum, same) = (served(adapter(tmp_path / name, path)) for name in ("pear", "plum"))
+    assert server is same
+    assert [(await one.verify(request("a pear"))).passed for one in (pear, plum, pear)] == [False, True, False]
+    assert events(path) == ["started", "loaded", "loaded"]
+    os.kill(server.state.pid, signal.SIGKILL)
+    await until(lambda: server.state.restarts, "the restart")
+    assert (await pear.verify(request("a pear"))).kind is VerdictKind.REJECT
+    (tmp_path / "plum" / "adapter_model.safetensors").write_bytes(weights(3))
+    with pytest.raises(InvalidConfig, match="plum must have the same files"):
+        await plum.start()
+
+
+@pytest.mark.parametrize(
+    ("gpus", "expected"),
+    [(0.25, "--gpu-memory-utilization 0.225 --runner"), (2, "--gpu-memory-utilization 0.9 --runner pooling --convert classify --tensor-")],
+)
+def test_gpu_share_sets_memory_utilization(path: Path, monkeypatch: pytest.MonkeyPatch, gpus: float, expected: str) -> None:
+    monkeypatch.setattr(_command, "_is_cpu_build", lambda: False)
+    assert expected in " ".join(_command.serve_command(EngineSettings(model="m", gpus=gpus), str(path)))
+
+
+@pytest.mark.parametrize(("flags", "dtype"), [("flags : sse amx_bf16", "bfloat16"), ("Features : bf16", "bfloat16"), ("", "float32")])
+def test_fastest_cpu_dtype(tmp_path: Path, flags: str, dtype: str) -> None:
+    (tmp_path / "cpuinfo").write_text(flags)
+    assert _command.fastest_cpu_dtype(tmp_path / "cpuinfo") == dtype

@@ -1,0 +1,92 @@
+"""A stand-in for ``vllm serve`` that starts in milliseconds, for tests of supervision, scaling and rollouts.
+
+It passes every text that does not contain the name of the model's directory. Files in that directory control it: with ``crash`` it exits
+during startup, with ``loading`` it does not finish starting, and with ``hold`` it delays its responses. Like vLLM, it has a child process.
+"""
+
+import json
+import os
+import select
+import socketserver
+import sys
+import time
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+
+COMMAND = (sys.executable, "-S", "-I", __file__)
+
+
+def alive(group: int) -> list[int]:
+    """Return the live processes of a process group."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            state, _, process_group = entry.read_text().rpartition(")")[2].split()[:3]
+        except OSError:
+            continue
+        if int(process_group) == group and state != "Z":
+            found.append(int(entry.parent.name))
+    return found
+
+
+def events(model: Path) -> list[str]:
+    """Return the events of all servers of a model: "started", "held", "aborted" and "loaded"."""
+    return (model / "events").read_text().split() if (model / "events").exists() else []
+
+
+class Server(socketserver.ThreadingUnixStreamServer):
+    request_queue_size = 128
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.respond(200, {"version": "0.0.1"})
+
+    def do_POST(self) -> None:
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/v1/load_lora_adapter":
+            record("loaded")
+            NAMES[body["lora_name"]] = Path(body["lora_path"]).name
+            self.respond(200, {})
+        elif body["model"] not in NAMES:
+            self.respond(404, {"error": {"message": "The model does not exist."}})
+        elif self.is_released():
+            rows = [classify(index, NAMES[body["model"]] in text) for index, text in enumerate(body["input"])]
+            self.respond(200, {"data": rows, "usage": {"total_tokens": 5}})
+
+    def is_released(self) -> bool:
+        if (MODEL / "hold").exists():
+            record("held")
+        while (MODEL / "hold").exists():
+            if select.select([self.connection], [], [], 0.02)[0]:
+                record("aborted")
+                return False
+        return True
+
+    def respond(self, status: int, body: object) -> None:
+        data = json.dumps(body).encode()
+        self.wfile.write(b"HTTP/1.0 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(data), data))
+
+
+def classify(index: int, is_wrong: bool) -> dict[str, object]:
+    labels = json.loads((MODEL / "config.json").read_text())["id2label"]
+    return {"index": index, "label": labels[str(int(is_wrong))], "probs": [float(at == is_wrong) for at in range(len(labels))]}
+
+
+def record(event: str) -> None:
+    with (MODEL / "events").open("a") as file:
+        file.write(f"{event}\n")
+
+
+if __name__ == "__main__":
+    MODEL = Path(sys.argv[2])
+    NAMES = {"model": MODEL.name}
+    if os.fork() == 0:
+        time.sleep(3_600)
+        os._exit(0)
+    record("started")
+    if (MODEL / "crash").exists():
+        sys.exit(f"{(MODEL / 'crash').read_text()}\nRuntimeError: Engine core initialization failed. See root cause above.")
+    while (MODEL / "loading").exists():
+        time.sleep(0.02)
+    Server(sys.argv[-1], Handler).serve_forever()

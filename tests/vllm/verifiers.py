@@ -1,0 +1,32 @@
+"""A pipeline and a verifier that actors can import without importing torch."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from agentraft_ray import Pipeline, Step, VerificationResult, Verifier, VerifyInput
+from agentraft_ray.verifier import VLLMPairClassifier
+from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
+
+PIPELINE = Pipeline([Step("write", lambda ctx: f"Some words about {ctx.task.goal}.")])
+
+
+class PairScores(Verifier):
+    """Passes every output, and reports the scores of fixed pairs as its reasoning."""
+
+    def __init__(self, classifier: VLLMPairClassifier, pairs: Sequence[tuple[str, str]]) -> None:
+        self.identity = classifier.identity
+        self._classifier, self._pairs = classifier, pairs
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        return self._classifier.engines()
+
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        scores = await self._classifier.classify(self._pairs, 600)
+        assert isinstance(scores, Scores), scores
+        return VerificationResult.ok(reasoning=json.dumps([[round(share, 4) for share in row] for row in scores.probabilities]))
+
+    @staticmethod
+    def parse(verdict: VerificationResult) -> Scores:
+        return Scores(json.loads(verdict.reasoning), 0, "")
