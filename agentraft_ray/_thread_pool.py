@@ -147,6 +147,9 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
             can_queue = self._size > 0 and not is_exiting
             if can_queue:
                 self._backlog.append(job)
+            stranded = [] if self._size else [self._backlog.popleft() for _ in range(len(self._backlog))]
+        for other in stranded:  # they were queued for the thread that has failed to start
+            other.on_done(None, RuntimeError(f"the operating system cannot start a {self._name} thread"))
         if can_queue:
             self._queueing.log(
                 "Calls are waiting because the operating system allows no more than %d %s threads. "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import logging
 import os
@@ -11,6 +12,7 @@ import socket
 import ssl
 import tempfile
 import traceback
+from collections import Counter
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
@@ -52,7 +54,7 @@ class Listener:
         self._methods = {name: getattr(actor, name) for name, _ in methods if not name.startswith("_")}
         self._path = ""
         self._port = 0
-        self._pending = 0
+        self._pending: dict[socket.socket, str] = {}  # connections that are not authenticated yet, with their addresses
         self._opening = asyncio.Lock()
         self._unix_server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
@@ -116,18 +118,30 @@ class Listener:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                sock, _ = await loop.sock_accept(server)
+                sock, (address, *_) = await loop.sock_accept(server)
             except OSError as error:  # for example, no file descriptor is free
                 self.rejections.add(f"it could not be accepted: {error}")
                 await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
-            if self._pending < _MAX_PENDING:
-                self._pending += 1
+            if len(self._pending) < _MAX_PENDING or self._evict_for(address):
+                self._pending[sock] = address
                 self.spawn(self._authenticate(sock, context))
             else:
                 sock.close()
                 self.rejections.add("too many connections are waiting for authentication")
             await asyncio.sleep(0)  # `sock_accept` does not yield while connections are queued
+
+    def _evict_for(self, address: str) -> bool:
+        """End the oldest handshake of the address that has the most, so that one host cannot keep all others out. Return True if so."""
+        counts = Counter(self._pending.values())
+        [(busiest, count)] = counts.most_common(1)
+        if count <= counts[address] + 1:
+            return False
+        oldest = next(sock for sock, other in self._pending.items() if other == busiest)
+        del self._pending[oldest]
+        with contextlib.suppress(OSError):
+            oldest.shutdown(socket.SHUT_RDWR)  # its handshake fails and closes it
+        return True
 
     async def _authenticate(self, sock: socket.socket, context: ssl.SSLContext) -> None:
         """Run the TLS handshake. The connection receives no data before the client's certificate is verified."""
@@ -141,7 +155,7 @@ class Listener:
         except OSError as error:
             self.rejections.add(f"the TLS handshake failed: {error!r}")
         finally:
-            self._pending -= 1
+            self._pending.pop(sock, None)
 
 
 async def _within_handshake_timeout(work: Coroutine[Any, Any, object]) -> None:
@@ -238,7 +252,15 @@ def _is_stale(path: Path) -> bool:
         try:
             sock.connect(str(path))
         except ConnectionRefusedError:
-            return True
+            return not _has_live_owner(path)  # a live process may be between `bind` and `listen`
         except OSError:
             return False
     return False
+
+
+def _has_live_owner(path: Path) -> bool:
+    try:
+        os.kill(int(path.name.partition("-")[0]), 0)
+    except (ValueError, OSError):
+        return False
+    return True

@@ -9,6 +9,7 @@ import os
 import socket
 import ssl
 import struct
+import sys
 import tempfile
 import threading
 import time
@@ -468,14 +469,39 @@ async def test_pending_handshakes_are_limited_and_all_are_logged(
     with contextlib.closing(await connect(address)) as connection:
         await connection.call("echo", ())
         waiting = [await asyncio.open_connection(address.host, address.port) for _ in range(3)]
-        await until(lambda: listener._pending == 3, "three handshakes are pending")
+        await until(lambda: len(listener._pending) == 3, "three handshakes are pending")
         for _ in range(7):
             assert await response_to(address, b"") == b""
         assert await connection.call("echo", (1,)) == [1]
     for _, writer in waiting:
         writer.close()
     await until(lambda: sum(rejections(caplog)) == 10, "all are logged")
-    assert listener._pending == 0
+    assert not listener._pending
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has more than one loopback address")
+async def test_one_host_cannot_hold_all_pending_handshakes(listener: Listener, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listener_module, "_MAX_PENDING", 3)
+    monkeypatch.setattr(listener_module, "_HANDSHAKE_TIMEOUT_S", 60.0)
+    address = remote(listener)
+    silent = [await asyncio.open_connection(address.host, address.port, local_addr=("127.0.0.2", 0)) for _ in range(3)]
+    try:
+        with contextlib.closing(await connect(address)) as connection:
+            assert await connection.call("echo", (1,)) == [1]
+        assert await silent[0][0].read() == b""
+    finally:
+        for _, writer in silent:
+            writer.close()
+    await until(lambda: not listener._pending, "no handshake is pending")
+
+
+def test_socket_of_a_live_process_is_kept_before_it_listens() -> None:
+    path = listener_module._socket_folder() / f"{os.getpid()}-starting"
+    with socket.socket(socket.AF_UNIX) as sock:
+        sock.bind(str(path))
+        listener_module._socket_folder()
+        assert path.exists()
+    path.unlink()
 
 
 @pytest.mark.parametrize(
