@@ -180,8 +180,7 @@ class RunResult:
         if index is not None and index < len(self.steps):
             step: StepRun = self.steps[index]
             return step
-        name = self.error_fields.get("step") if self.status == "failed" else None  # of a run that an earlier version has ended
-        return next((step for step in self.steps if step.name == name), None) if name is not None else None
+        return None
 
     def summary(self) -> dict[str, Any]:
         """The run on one line, as plain data; `to_dict` has all of it."""
