@@ -42,6 +42,7 @@ __all__ = [
     "push",
     "reopen",
     "wake_command",
+    "wake_parent",
 ]
 
 _log = logging.getLogger("agentraft_ray")
@@ -69,10 +70,17 @@ async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bo
     """
     first = await logs.record(run_id, 0)
     is_pushed = await logs.store.push_command(run_id, Command(command.id, logs.cipher.encrypt_blob(run_id, _place(command), command.body)))
-    if is_pushed and wakes_parent and isinstance(first, RunAdmitted) and first.task.parent:
-        with contextlib.suppress(RunNotFound, RunExpired):
-            await push(logs, first.task.parent, wake_command())
+    if wakes_parent and isinstance(first, RunAdmitted):  # also for a repeated command, whose first sender may have failed here
+        await wake_parent(logs, first.task.parent, run_id, command.id)
     return is_pushed
+
+
+async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) -> None:
+    """Wake the ancestors of a run that has received a command, once however often this is called. `parent` is "" if it has none."""
+    if parent:
+        wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
+        with contextlib.suppress(RunNotFound, RunExpired):
+            await push(logs, parent, wake_command()._replace(id=wake_id))
 
 
 def wake_command() -> Command:

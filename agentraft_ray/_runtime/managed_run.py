@@ -67,7 +67,7 @@ class Follower(Protocol):
         """The end of the run is in its log."""
 
     def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
-        """The manager cannot continue the run. Its log is unchanged, so it can be resumed."""
+        """The manager cannot continue the run. The run has not ended, so it can be resumed."""
 
 
 @dataclass(slots=True)

@@ -14,16 +14,18 @@ import math
 import random
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan, plan_of
-from agentraft_ray._protocol.records import RunParked, is_for_people, needs_operator, needs_people
+from agentraft_ray._protocol.records import RunParked, Wait, is_for_people, needs_operator, needs_people
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.append_queue import AppendQueue
 from agentraft_ray._runtime.command_queue import QueueReader
+from agentraft_ray._runtime.commands import command_event, wake_parent
 from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.log_watcher import Condition, LogWatcher
@@ -450,6 +452,7 @@ class RunManager(Generic[P]):
             except Exception as error:  # noqa: BLE001 - reported to the followers
                 if not isinstance(error, OUTAGES) or not (self._persistent or pending.passive) or self._is_leaving(pending):
                     self._give_up(pending, self._explained(run_id, error))
+                    self._park_soon(run_id, error)
                     continue
                 if not pending.has_warned:
                     _log.warning("run %s waits for its store: %s", run_id, error, extra={"run_id": run_id})
@@ -570,6 +573,7 @@ class RunManager(Generic[P]):
             self.runs[run_id] = run
             self.appends.after(self.scheduler.release, run)
         else:
+            self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.adopt, run, commands)
             if pending.is_stale:
                 self.spawn(self._check_quietly(run_id))
@@ -654,7 +658,23 @@ class RunManager(Generic[P]):
     def _take(self, run: ManagedRun[P] | None, commands: Sequence[Command]) -> None:
         """Pass on commands that were read during this epoch of the run. A later epoch reads the inbox itself."""
         if commands and run is not None and not run.is_gone:
+            self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.take, run.run_id, commands)
+
+    def _wake_parent_soon(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
+        """Repeat the second write of `push`, in case the sender of a command failed after the first."""
+        if parent := run.state.task.parent:
+            for command in commands:
+                if command.id not in (run.seen or ()) and not command_event(run.run_id, command, self.logs.cipher).by_parent:
+                    self.spawn(self._through_outages(partial(wake_parent, self.logs, parent, run.run_id, command.id)))
+
+    async def _through_outages(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Repeat a write until the store is available. Other store errors have been reported by the calls that met them first."""
+        with contextlib.suppress(AgentRaftError):
+            while True:
+                with contextlib.suppress(*OUTAGES):
+                    return await work()
+                await asyncio.sleep(self.poll_s)
 
     async def _check_quietly(self, run_id: str) -> None:
         with contextlib.suppress(StoreError):  # the next sweep finds the commands
@@ -832,6 +852,7 @@ class RunManager(Generic[P]):
         """Report a wait, unless the decision has already been sent and is only not delivered yet."""
         if run.ready is not None or not run.machine.idle or any(command.id not in (run.seen or ()) for command in commands):
             run.announced_waits = None  # the scheduler reports the wait again if it persists
+            self._wake_parent_soon(run, commands)
             self.appends.after(self.scheduler.take, run.run_id, commands)
             return
         run.is_reported = True
@@ -905,6 +926,25 @@ class RunManager(Generic[P]):
         self._left(run)
         for follower in run.followers:
             follower.failed(run.run_id, error, run)
+        self._park_soon(run.run_id, error)
+
+    def _park_soon(self, run_id: str, error: Exception) -> None:
+        """Park a run that was given up. While it is open under a lease that lives on, it looks active and nobody can claim or cancel it."""
+        if self._persistent and not self.scheduler.is_draining:
+            wait = Wait("poisoned", f"its coordinator failed with {type(error).__name__}")
+            self.spawn(self._through_outages(partial(self._park_given_up, run_id, wait)))
+
+    async def _park_given_up(self, run_id: str, wait: Wait) -> None:
+        while (meta := await self.logs.meta(run_id)).status == "open" and meta.token.owner == self.owner.id:
+            state = await self.logs.fold(run_id)
+            if self.holds(run_id) or state.token != meta.token or state.finished is not None:
+                return
+            machine = RunMachine(state, encrypt=self.logs.cipher.encrypt, listening=False)
+            machine.persist(RunParked.on([wait], self._clock()))
+            ready = machine.take_ready()
+            assert ready is not None
+            if (await self.store.append(append_entry(run_id, ready, self.logs.cipher))).kind is not AnswerKind.MOVED:
+                return
 
     def _left(self, run: ManagedRun[P]) -> None:
         if self._persistent or (run.state.finished is not None and run.acknowledged.index == run.state.index):

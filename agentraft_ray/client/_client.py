@@ -29,6 +29,7 @@ from agentraft_ray._runtime.commands import (
     push,
     reopen,
     wake_command,
+    wake_parent,
 )
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.forking import fork
@@ -342,7 +343,9 @@ class Client:
 
         A request with a `command_id` is safe to repeat.
         """
-        if not await self.has_command(run_id, command_id):
+        if await self.has_command(run_id, command_id):
+            await wake_parent(self.logs, (await self.logs.first_record(run_id)).task.parent, run_id, command_id)
+        else:
             await self.answer_exactly(run_id, await self.question(run_id, question), answer, by=by, command_id=command_id)
 
     async def question(self, run_id: str, question: str = "") -> WaitView:

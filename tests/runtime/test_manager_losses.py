@@ -161,3 +161,21 @@ async def test_inbox_that_was_read_in_an_earlier_epoch_is_ignored(service: Servi
     await manager.deliver(["r"])
     await service.wait_for_approval()
     assert sum(isinstance(record, CommandTaken) for record, _ in await service.client.logs.records("r")) == 1
+
+
+async def test_run_that_the_manager_cannot_continue_waits_for_an_operator(service: Service) -> None:
+    service.manager.interrupt(service.manager.runs["r"], RuntimeError("a secret"))
+    await until(lambda: service.row.status == "parked")
+    assert (await service.client.result("r")).waiting_for == ("poisoned:its coordinator failed with RuntimeError",)
+    service.manager.recover(["r"])
+    await until(lambda: service.executions == 2)
+
+
+async def test_run_that_cannot_be_restored_can_be_cancelled(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise RuntimeError("cannot restore")
+
+    monkeypatch.setattr(service.manager.recovery, "restore", fail)
+    service.manager.restart("r")
+    await until(lambda: service.row.status == "parked")
+    assert await service.client.cancel("r")

@@ -9,9 +9,10 @@ import weakref
 
 import pytest
 
-from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task
+from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.client import Client
+from agentraft_ray.errors import StoreUnavailable
 from tests.runtime.journal.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
 
 
@@ -190,3 +191,31 @@ async def test_child_cannot_use_the_context_of_its_parent() -> None:
         return await ctx.run(Pipeline([ask]), Task("Buy"), returns=str)
 
     assert "used the context of its parent" in str((await run_with_answers(coordinator_for(step))).error)
+
+
+class LosesWake(InMemoryCheckpointStore):
+    """Fails the first command for the parent."""
+
+    has_failed = False
+
+    async def push_command(self, run_id: str, command: Command) -> bool:
+        if run_id == TASK.id and not self.has_failed:
+            self.has_failed = True
+            raise StoreUnavailable("the store does not answer", url="")
+        return await super().push_command(run_id, command)
+
+
+@pytest.mark.parametrize("repair", ["repeat", "repeat at the parent", "owner of the child"])
+async def test_parent_continues_after_its_wake_was_lost(repair: str) -> None:
+    store = LosesWake()
+    async with coordinator_for(furnish, store=store) as coordinator, wrap(PURCHASE, store=store, verifier=RulesVerifier()) as owner:
+        handle = await coordinator.submit(TASK)
+        child = await waiting_child(coordinator)
+        target = TASK.id if repair == "repeat at the parent" else child
+        with pytest.raises(StoreUnavailable):
+            await Client(store).answer(target, "oak", command_id="once")
+        if repair == "owner of the child":
+            await owner.resume(child)
+        else:
+            await Client(store).answer(target, "oak", command_id="once")
+        assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
