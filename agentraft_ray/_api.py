@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import warnings
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -53,7 +52,6 @@ from agentraft_ray.verifier.tiered import TieredVerifier
 __all__ = ["ClusterPort", "PolicyOptions", "coordinator_of", "default_verifier", "pipeline_factory", "wrap"]
 
 _log = logging.getLogger("agentraft_ray")
-_warned: set[str] = set()
 
 
 class _Unset:
@@ -248,7 +246,7 @@ def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: Event
     """Return a function that prepares a pipeline for execution on the running event loop. All its results share their breakers.
 
     Raises:
-        InvalidConfig: A step needs a process of its own.
+        InvalidConfig: A step requests resources or a process of its own.
     """
     _check_placement(compiled.pipeline)
     store, cipher = client.store, client.logs.cipher
@@ -358,10 +356,11 @@ def _check_placement(pipeline: Pipeline) -> None:
     if isolated:
         raise InvalidConfig(f"step {isolated[0]!r}: isolate= needs worker processes; run it on a cluster")
     placed = [step.name for step in pipeline.block if step.num_cpus or step.num_gpus or step.resources]
-    if placed and "placement" not in _warned:
-        _warned.add("placement")
-        names = ", ".join(placed[:5])
-        warnings.warn(f"num_cpus, num_gpus and resources ({names}) place steps on a cluster; in one process they say nothing", stacklevel=5)
+    if placed:
+        raise InvalidConfig(
+            f"num_cpus, num_gpus and resources must be left unset without a cluster, got them on step {placed[0]!r}. "
+            "Pass cluster= to wrap(), or remove them."
+        )
 
 
 def _with_retention(limits: Limits) -> Limits:

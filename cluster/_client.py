@@ -12,14 +12,15 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import msgspec
 import uvloop
 
 from agentraft_ray._identity import check_run_id
-from agentraft_ray._protocol.records import decode_record
+from agentraft_ray._protocol.records import decode_record, needs_people
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
 from agentraft_ray._runtime.event_loop import EventLoopThread
@@ -49,12 +50,12 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
-from agentraft_ray.client._subscriptions import undecided
+from agentraft_ray.client._batch import OnWaiting
 from agentraft_ray.cluster import _ray_session as ray_session
-from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
+from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, error_result, steps_of
+from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, steps_of
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
@@ -336,7 +337,7 @@ _READ_RECORDS_MAX = 5_000
 
 
 class Subscriber:
-    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here."""
+    """Follows one run on the cluster's loop. `until_waiting`: a parked run counts as ended here, or is reported to `on_waiting`."""
 
     def __init__(
         self,
@@ -347,6 +348,7 @@ class Subscriber:
         hook: EventHook | None,
         *,
         until_waiting: bool,
+        on_waiting: OnWaiting | None = None,
     ) -> None:
         self._compiled = compiled
         self._store = store
@@ -357,7 +359,7 @@ class Subscriber:
         self._parked: asyncio.Future[Outcome] = loop.create_future()
         self.subscription = Subscription(submission, loop.create_future(), compiled.definition)
         if until_waiting:
-            self.subscription.on_waiting = self._waits
+            self.subscription.on_waiting = partial(_note_wait, self._parked, on_waiting)
         self._events = None if hook is None else EventSequencer(RunLogs(store, cipher), self.run_id, compiled.plan, hook)
         if (events := self._events) is not None:
             self.subscription.on_event = lambda notification: events.event(notification.announce)
@@ -384,17 +386,13 @@ class Subscriber:
             client.forget(self.subscription)
             if self._events is not None:
                 self._events.cancel()
-        return await self.full_result(outcome)
-
-    async def full_result(self, outcome: Outcome) -> RunResult:
-        """Return `result_from(outcome)` with the run's effects. Raises StoreError or LogCorrupted."""
-        result = self.result_from(outcome)
+        result = self._result_from(outcome)
         if outcome.may_have_actions:
             state = await RunLogs(self._store, self._cipher).fold(self.run_id)
             add_actions(result, await CallReader(self._store, self._cipher, self.run_id).actions(state))
         return result
 
-    def result_from(self, outcome: Outcome) -> RunResult:
+    def _result_from(self, outcome: Outcome) -> RunResult:
         """The public result of an outcome; its steps are read from the log on first access."""
         elapsed_ms = (time.perf_counter() - self._started) * 1000.0
         # The pipeline may have changed since.
@@ -407,10 +405,6 @@ class Subscriber:
         if self._parked.done() and (not ended.done() or ended.exception() is not None):
             return self._parked.result()
         return ended.result()
-
-    def _waits(self, outcome: Outcome) -> None:
-        if not self._parked.done():
-            self._parked.set_result(outcome)
 
     def _steps(self) -> Sequence[StepRun]:
         """How each step went, read from the log; blocks."""
@@ -426,6 +420,13 @@ class Subscriber:
                 break
         outputs = RunOutputs(state, types_in_log(state, self._compiled.output_types), self._store, self._cipher)
         return steps_of(state, outputs, commits)
+
+
+def _note_wait(parked: asyncio.Future[Outcome], on_waiting: OnWaiting | None, outcome: Outcome) -> None:
+    if on_waiting is not None:
+        on_waiting(partial(_note_wait, parked, None, outcome) if needs_people(outcome.waits, outcome.resume_at) else None)
+    elif not parked.done():
+        parked.set_result(outcome)
 
 
 class ClusterClient:
@@ -453,46 +454,22 @@ class ClusterClient:
         *,
         until_waiting: bool = False,
         budget: Budget | None = None,
+        on_waiting: OnWaiting | None = None,
     ) -> Subscriber:
         """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
-        subscriber = self.subscriber(compiled, run_id, task, hook, until_waiting=until_waiting, budget=budget)
-        await subscriber.accepted(self._client_for(run_id))
-        return subscriber
-
-    def subscriber(
-        self,
-        compiled: CompiledPipeline,
-        run_id: str,
-        task: Task | None,
-        hook: EventHook | None = None,
-        *,
-        until_waiting: bool = False,
-        budget: Budget | None = None,
-    ) -> Subscriber:
-        """A subscription, not submitted yet. Raises InvalidConfig, OutputNotEncodable or PayloadTooLarge for what cannot be a run."""
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)
         passive = task is None and not until_waiting
         submission = RunSubmission(run_id, compiled.identity, record, hook is not None, current_trace(), limits, passive)
-        return Subscriber(compiled, self._store, self._cipher, submission, hook, until_waiting=until_waiting)
-
-    def follow(self, subscriber: Subscriber) -> None:
-        """Submit without waiting for the answer."""
-        self._client_for(subscriber.run_id).follow(subscriber.subscription)
-
-    def forget(self, subscriber: Subscriber) -> None:
-        """Stop following a run; the run continues."""
-        self._client_for(subscriber.run_id).forget(subscriber.subscription)
-
-    async def undecided(self, run_ids: Sequence[str]) -> set[str]:
-        """The waiting runs among these that have no decision yet. Raises StoreError."""
-        return await undecided(self._store, run_ids)
+        subscriber = Subscriber(compiled, self._store, self._cipher, submission, hook, until_waiting=until_waiting, on_waiting=on_waiting)
+        await subscriber.accepted(self._client_for(run_id))
+        return subscriber
 
     async def accept(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
         """Submit a task and follow nothing; whether its run is a new one. Returns when it is stored."""
         subscriber = await self.begin(compiled, run_id, task, None)
-        self.forget(subscriber)
+        self._client_for(run_id).forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
     async def adopt(self, fingerprints: list[bytes]) -> int:
@@ -507,19 +484,13 @@ class ClusterClient:
         """The result of a run that is followed."""
         return await subscriber.result(self._client_for(subscriber.run_id))
 
-    async def resume_run(self, compiled: CompiledPipeline, run_id: str, hook: EventHook | None) -> RunResult:
-        """A new epoch of a run that waits, with this compiled pipeline's code; its result when it has finished or waits again."""
+    async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
+        """Start a new epoch of a waiting run, with the code of this pipeline."""
         client = self._client_for(run_id)
         while not await client.call("resume", [run_id], compiled.identity):
             loaded = await client.register(compiled.identity, compiled.definition)
             if loaded.error:
                 raise error_of(loaded.error, loaded.message, {})
-        return await self.end(await self.begin(compiled, run_id, None, hook, until_waiting=True))
-
-    def failed(self, compiled: CompiledPipeline, run_id: str, error: AgentRaftError) -> RunResult:
-        """The result of a run that the cluster could not accept: for now, if its store or a process is lost; else for good."""
-        result = error_result(run_id, error, compiled.plan.size, time.perf_counter())
-        return result if isinstance(error, StoreError) else replace(result, status="failed", waiting_for=())
 
     def _client_for(self, run_id: str) -> CoordinatorClient:
         clients = self._coordinator_clients

@@ -31,7 +31,7 @@ from agentraft_ray.cluster._deployment import Deployment, NameTaken, coordinator
 from agentraft_ray.cluster._fleet import Fleet
 from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
-from agentraft_ray.cluster._settings import ClusterOptions, settings_of
+from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Task
@@ -77,8 +77,6 @@ class Cluster(ClusterClient):
         if chosen.telemetry:
             import_object(chosen.telemetry)  # here, where a wrong path is the caller's mistake
         store_of(chosen)  # a wrong URL or key is refused before Ray starts, which takes seconds
-        if chosen.store != "embedded" and chosen.directory not in {None, settings_of().directory}:  # one from the environment is a default
-            raise InvalidConfig(f"directory must be omitted with a store URL, got '{chosen.directory}'. Only store='embedded' uses it.")
         owns_ray = ray_session.start_or_join(chosen, address)
         deployed: Deployment | None = None
         cluster: Self | None = None
@@ -121,11 +119,12 @@ class Cluster(ClusterClient):
     def auto(cls, **settings: Unpack[ClusterOptions]) -> Self:
         """Join the deployment with this name if it is running, and launch it otherwise.
 
-        A running deployment keeps its own settings. A warning names the given settings that differ from them.
+        Raises:
+            InvalidConfig: The running deployment was launched with another value of a given setting. See also `launch`.
         """
         chosen = settings_of(**settings)
         name = chosen.name
-        owns_ray = ray_session.join_named()
+        owns_ray = ray_session.join_named(log_to_driver=chosen.log_to_driver)
         try:
             cluster = cls.connect(name=name) if ray_session.is_running(name) else cls._launch_or_join(name, settings)
         except BaseException:
@@ -133,10 +132,22 @@ class Cluster(ClusterClient):
                 ray_session.stop()
             raise
         cluster._owns_ray = cluster._owns_ray or owns_ray
-        if cluster._deployed is None and (ignored := chosen.differing(cluster._spec.launched_with)):
-            message = "Deployment %r is running with other values, so these settings are ignored: %s. Restart it or use another name."
-            _log.warning(message, name, ", ".join(ignored))
+        if cluster._deployed is None:
+            try:
+                cluster._apply_to_running(chosen)
+            except BaseException:
+                cluster.close()
+                raise
         return cluster
+
+    def _apply_to_running(self, chosen: ClusterSettings) -> None:
+        if differing := chosen.differing(self._spec.launched_with):
+            raise InvalidConfig(
+                f"settings must match the running deployment {self.name!r}, got other values for {', '.join(differing)}. "
+                "Omit them, restart the deployment, or use another name."
+            )
+        if chosen.resume_all:
+            self.resume_all()
 
     @classmethod
     def _launch_or_join(cls, name: str, settings: ClusterOptions) -> Self:
@@ -243,8 +254,7 @@ class Cluster(ClusterClient):
         By default `max_concurrency` is 1,000, and reaching it logs a warning. `map` waits through transient failures.
         Tasks with their own ids can be mapped again after a crash: finished runs are answered from their logs, the rest resume.
         """
-        coordinator = self._without_hook(pipeline, settings)
-        return Results(self, coordinator.compiled, tasks, max_concurrency, progress)
+        return Results(self, self._without_hook(pipeline, settings), tasks, max_concurrency, progress)
 
     def submit(
         self, pipeline: Pipeline | str | Coordinator, task: Task, *, run_id: str | None = None, **settings: Unpack[PolicyOptions]
@@ -285,6 +295,11 @@ class Cluster(ClusterClient):
         if not isinstance(made.connection, ClusterConnection):
             raise InvalidConfig(
                 "the coordinator must run on a cluster, got a local coordinator. Create it with wrap(..., cluster=cluster)."
+            )
+        if made.connection.cluster is not self:
+            raise InvalidConfig(
+                f"the coordinator must belong to this Cluster object, got a coordinator of another one ({made.connection.cluster.name!r}). "
+                "Create it with wrap(..., cluster=cluster)."
             )
         if made.on_event is not None:
             raise InvalidConfig(

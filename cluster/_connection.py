@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Awaitable, Coroutine, Iterator
-from contextlib import contextmanager
+import time
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
+from agentraft_ray.client._batch import OnWaiting
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
-from agentraft_ray.errors import StoreError
+from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
+from agentraft_ray.result import RunResult, error_result
 
 __all__ = ["ClusterConnection"]
 
@@ -26,17 +29,40 @@ T = TypeVar("T")
 
 
 class _Relay:
-    """A hook that is called on the cluster's event loop and passes each event to a hook on the caller's loop."""
+    """A hook that is called on the cluster's event loop and passes each event to a hook on the caller's loop.
+
+    If that loop ends before the run, the events are kept for the next caller that waits for the result.
+    """
 
     def __init__(self, hook: EventHook) -> None:
+        self._hook = hook
         self._sink = EventSink(hook)
         self._loop = asyncio.get_running_loop()
+        self._events: deque[Event] = deque()
 
     def __call__(self, event: Event) -> None:
-        self._loop.call_soon_threadsafe(self._sink.put, event)
+        self._events.append(event)
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._deliver)
+
+    def take_over(self) -> None:
+        """Call the hook on the running event loop from now on, if the earlier loop has stopped."""
+        if not self._loop.is_running():
+            self._sink, self._loop = EventSink(self._hook), asyncio.get_running_loop()
+            self._deliver()
 
     async def flush(self) -> None:
-        await self._sink.flush()
+        """Wait until the hook has handled every event."""
+        self.take_over()
+        if self._loop is asyncio.get_running_loop():
+            self._deliver()
+            await self._sink.flush()
+        else:
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.flush(), self._loop))
+
+    def _deliver(self) -> None:
+        while self._events:
+            self._sink.put(self._events.popleft())
 
 
 class ClusterConnection:
@@ -44,38 +70,54 @@ class ClusterConnection:
 
     def __init__(self, cluster: ClusterClient, compiled: CompiledPipeline, client: Client) -> None:
         self._client = client
-        self._cluster = cluster
+        self.cluster = cluster
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
         self._followed: Counter[str] = Counter()
 
-    async def run(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> RunResult:
+    async def run(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+    ) -> RunResult:
         """See `ManagerConnection.run`. If the cluster is closed meanwhile, the result of a task is waiting."""
         relay = None if hook is None else _Relay(hook)
+        report = None if on_waiting is None else partial(self._report_wait, asyncio.get_running_loop(), on_waiting)
         with waits_for_run():
-            return await _flushed(self.call(self._run(run_id, task, budget, relay)), relay)
+            return await _flushed(self.call(self._run(run_id, task, budget, relay, report)), relay)
 
-    async def _run(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> RunResult:
-        cluster = self._cluster
+    async def _run(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None
+    ) -> RunResult:
+        cluster, compiled = self.cluster, self._compiled
         with self._following(run_id):
             if task is None:
-                await self._client.refuse_changed(run_id, self._compiled)
-                return await cluster.resume_run(self._compiled, run_id, hook)
+                await self._client.refuse_changed(run_id, compiled)
+                await cluster.restart(compiled, run_id)
             try:
-                return await cluster.end(await cluster.begin(self._compiled, run_id, task, hook, until_waiting=True, budget=budget))
+                subscriber = await cluster.begin(compiled, run_id, task, hook, until_waiting=True, budget=budget, on_waiting=on_waiting)
+                return await cluster.end(subscriber)
             except StoreError as error:
-                return cluster.failed(self._compiled, run_id, error)
+                if task is None:
+                    raise
+                return error_result(run_id, error, compiled.plan.size, time.perf_counter())
+
+    def _report_wait(self, loop: asyncio.AbstractEventLoop, on_waiting: OnWaiting, stop: Callable[[], None] | None) -> None:
+        with suppress(RuntimeError):  # the caller's loop is closed
+            loop.call_soon_threadsafe(on_waiting, None if stop is None else partial(self._call_if_open, stop))
+
+    def _call_if_open(self, function: Callable[[], None]) -> None:
+        with suppress(StoreUnavailable):
+            self.cluster.background.call(function)
 
     async def _end(self, subscriber: Subscriber) -> RunResult:
         with self._following(subscriber.run_id):
-            return await self._cluster.end(subscriber)
+            return await self.cluster.end(subscriber)
 
     async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
         """See `ManagerConnection.submit`."""
         relay = None if hook is None else _Relay(hook)
 
         async def follow(task: Task | None) -> tuple[Subscriber, asyncio.Task[RunResult]]:
-            subscriber = await self._cluster.begin(self._compiled, run_id, task, relay, budget=budget)
+            subscriber = await self.cluster.begin(self._compiled, run_id, task, relay, budget=budget)
             work = asyncio.create_task(self._end(subscriber))
             self._background.add(work)
             work.add_done_callback(self._ended)
@@ -89,7 +131,8 @@ class ClusterConnection:
                 _, work = await follow(None)
             return await background_result(work, run_id, self._compiled.plan.size)
 
-        return Submitted(subscriber.subscription.accepted.result().created, lambda: _flushed(self.call(result()), relay))
+        created = subscriber.subscription.accepted.result().created
+        return Submitted(created, lambda: _flushed(self.call(result()), relay))
 
     @contextmanager
     def _following(self, run_id: str) -> Iterator[None]:
@@ -108,7 +151,7 @@ class ClusterConnection:
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """See `ManagerConnection.call`."""
-        return await self._cluster.background.wait(work)
+        return await self.cluster.background.wait(work)
 
     def follows(self, run_id: str) -> bool:
         """See `ManagerConnection.follows`."""
@@ -119,11 +162,11 @@ class ClusterConnection:
 
     def block_on(self, work: Coroutine[Any, Any, T]) -> T:
         """See `ManagerConnection.block_on`."""
-        return self._cluster.background.run(work)
+        return self.cluster.background.run(work)
 
     async def close(self) -> None:
         """See `ManagerConnection.close`."""
-        if self._background and not self._cluster.is_closed:
+        if self._background and not self.cluster.is_closed:
             await self.call(self._stop_following())
 
     async def _stop_following(self) -> None:
@@ -135,7 +178,9 @@ class ClusterConnection:
 
 async def _flushed(work: Awaitable[RunResult], relay: _Relay | None) -> RunResult:
     """Return the result once the hook has handled every event before it."""
+    if relay is None:
+        return await work
+    relay.take_over()
     result = await work
-    if relay is not None:
-        await relay.flush()
+    await relay.flush()
     return result

@@ -70,10 +70,8 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     for name in ("num_cpus", "dashboard"):
         if (wanted or ray.is_initialized()) and (value := getattr(settings, name)):
             raise InvalidConfig(f"{name} must be left unset when Ray is already running, got {value!r}. Set it where Ray is started.")
-    if ray.is_initialized():
-        return False
-    if wanted:
-        return join(wanted)
+    if wanted or ray.is_initialized():
+        return join(wanted, log_to_driver=settings.log_to_driver)
     os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
     os.environ.setdefault("RAY_worker_niceness", "0")  # at Ray's 15, the store's server and every other program preempt a coordinator
     with _on_loopback():
@@ -89,10 +87,11 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     return True
 
 
-def join(address: str | None) -> bool:
+def join(address: str | None, *, log_to_driver: bool = True) -> bool:
     """Join the Ray cluster at `address`, else the one that RAY_ADDRESS names or that runs on this machine. Raises InvalidConfig."""
     wanted = _wanted(address) or "auto"
     if ray.is_initialized():
+        _check_logging(log_to_driver)
         return False
     fix = "start one with `ray start --head`, name it by RAY_ADDRESS, or let Cluster.launch() start one here"
     try:
@@ -101,12 +100,19 @@ def join(address: str | None) -> bool:
         if is_local:
             _use_local_token()
         with _on_loopback() if is_local else contextlib.nullcontext():
-            ray.init(address=wanted, namespace=names.NAMESPACE, logging_level="warning")
+            ray.init(address=wanted, namespace=names.NAMESPACE, logging_level="warning", log_to_driver=None if log_to_driver else False)
     except InvalidConfig:
         raise
     except (ConnectionError, RayError, RuntimeError, ValueError) as error:
         raise InvalidConfig(f"no Ray cluster can be joined at {wanted!r} ({error}); {fix}") from None
     return True
+
+
+def _check_logging(log_to_driver: bool) -> None:
+    """Reject `log_to_driver=False` in a Ray session that forwards output, which only the private `logger_thread` of Ray's worker shows."""
+    forwarder = getattr(global_worker, "logger_thread", None)
+    if not log_to_driver and forwarder is not None and forwarder.is_alive():
+        raise InvalidConfig("log_to_driver must be left unset after ray.init() has enabled it, got False. Pass it to ray.init() instead.")
 
 
 def _use_local_token() -> None:
@@ -155,9 +161,9 @@ def peer(name: str) -> Peer:
     return ray_calls.RayPeer(name)
 
 
-def join_named() -> bool:
+def join_named(*, log_to_driver: bool = True) -> bool:
     """Join the Ray cluster that RAY_ADDRESS names, as a job does; whether that was done here. Raises InvalidConfig."""
-    return False if _wanted(None) is None else join(None)
+    return (_wanted(None) is not None or ray.is_initialized()) and join(None, log_to_driver=log_to_driver)
 
 
 def is_running(deployment: str) -> bool:

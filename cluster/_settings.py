@@ -165,11 +165,18 @@ class ClusterSettings(LayeredSettings):
     )
     num_cpus: int | None = Field(None, ge=1, description="The CPUs of a Ray instance that launch starts. Defaults to the machine's CPUs.")
     dashboard: bool = Field(False, description="Whether a Ray instance that launch starts has Ray's dashboard.")
-    log_to_driver: bool = Field(True, description="Whether a Ray instance that launch starts forwards the output of actors.")
+    log_to_driver: bool = Field(True, description="Whether Ray forwards the output of actors to this program.")
     metrics: bool = Field(True, description="Whether to export metrics through Ray.")
     json_logs: bool = Field(False, description="Whether actors log one JSON object per line, with run and step ids.")
     telemetry: str = Field("", description="A 'module:function' that every actor calls once to configure OpenTelemetry or logging.")
-    resume_all: bool = Field(False, description="Whether launch resumes all unfinished runs that are not waiting for a human.")
+    resume_all: bool = Field(False, description="Whether launch and auto resume all unfinished runs that are not waiting for a human.")
+
+    @field_validator("directory")
+    @classmethod
+    def _check_directory(cls, value: Path | None, info: ValidationInfo) -> Path | None:
+        if value is not None and info.data.get("store", "embedded") != "embedded":
+            raise ValueError("must be omitted with a store URL, because only store='embedded' uses it")
+        return value
 
     @field_validator("max_group_workers")
     @classmethod
@@ -204,7 +211,8 @@ class ClusterSettings(LayeredSettings):
     def differing(self, other: Mapping[str, str]) -> list[str]:
         """Return the names of the settings that were given explicitly and have another value in `other`, a result of `as_text`."""
         own = self.as_text()
-        return sorted(name for name in self.model_fields_set if getattr(self, name) is not None and own[name] != other.get(name))
+        given = self.model_fields_set - {"log_to_driver", "resume_all"}  # these apply to each program
+        return sorted(name for name in given if getattr(self, name) is not None and own[name] != other.get(name))
 
 
 class ClusterOptions(TypedDict, total=False):

@@ -4,6 +4,7 @@ Ctrl-C."""
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import signal
 from collections.abc import Callable, Iterator, Sequence
@@ -13,8 +14,8 @@ from typing import NamedTuple, Self
 from agentraft_ray._api import coordinator_of
 from agentraft_ray._identity import check_run_id
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray.client._batch import Batch
-from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.client._batch import Batch, OnWaiting
+from agentraft_ray.client._coordinator import Coordinator, follow_item
 from agentraft_ray.client._subscriptions import undecided
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster._progress import ProgressLine, Tally
@@ -74,15 +75,16 @@ class LocalDriver:
         """Run a task with the named pipeline, or resume a run by its id: with that pipeline, or with the one that the store has recorded.
 
         `again`: that run has failed, and is tried again."""
-        if isinstance(what, Task):
-            check_run_id(what.id)
-            return await (await self.named(pipeline, verifier)).run(what)
-        check_run_id(what)
-        if pipeline:
-            coordinator = await self.named(pipeline, verifier)
-        else:
-            coordinator = self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
-        return await (coordinator.resume(what) if again is None else coordinator.retry(what, **again._asdict()))
+        coordinator = await self._coordinator_for(what, pipeline, verifier)
+        if again is not None and not isinstance(what, Task):
+            return await coordinator.retry(what, **again._asdict())
+        return await follow_item(coordinator, what, None)
+
+    async def _coordinator_for(self, what: Task | str, pipeline: str, verifier: str) -> Coordinator:
+        check_run_id(what.id if isinstance(what, Task) else what)
+        if pipeline or isinstance(what, Task):
+            return await self.named(pipeline, verifier)
+        return self._coordinator(await reference_of_run(self._store, self._cipher, what, _served()))
 
     @property
     def is_interrupted(self) -> bool:
@@ -97,17 +99,13 @@ class LocalDriver:
 
         def show() -> None:
             if line is not None:
-                line(tally.progress(batch.running, len(batch.waiting)))
+                line(tally.progress(batch.running, batch.waiting))
 
-        batch = Batch(
-            lambda what: self.drive(what, pipeline, verifier),
-            lambda run_ids: undecided(self._store, run_ids),
-            max_concurrency,
-            self._settings.limits.verifier_park_retry_s,
-            self._interrupt,
-            show,
-        )
-        async for result in batch.results(wanted):
+        async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
+            return await follow_item(await self._coordinator_for(what, pipeline, verifier), what, on_waiting)
+
+        batch = Batch(follow, lambda run_ids: undecided(self._store, run_ids), max_concurrency, show)
+        async for result in batch.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted)):
             results.append(result)
             if not result.is_parked:
                 tally.note(result)

@@ -68,11 +68,21 @@ class EventLoopThread:
 
     async def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """The result of `work`, awaited in the loop of the caller; cancelling that cancels the work."""
+        if asyncio.get_running_loop() is self._loop:
+            return await work
         return await asyncio.wrap_future(self.start(work))
 
+    @property
+    def is_closed(self) -> bool:
+        """True once `stop` has finished."""
+        return self._loop.is_closed()
+
     def call(self, fn: Callable[[], object]) -> None:
-        """Schedule `fn` on this loop."""
-        self._loop.call_soon_threadsafe(fn)
+        """Schedule `fn` on this loop, with the caller's context variables. Raises StoreUnavailable if the loop is closed."""
+        try:
+            self._loop.call_soon_threadsafe(fn)
+        except RuntimeError:
+            raise StoreUnavailable(self._stopped) from None
 
     def stop(self) -> None:
         """End the thread; what still runs in it is cancelled."""

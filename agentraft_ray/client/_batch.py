@@ -1,121 +1,229 @@
-"""Many runs with limited concurrency, for `Coordinator.map` and the command line."""
+"""Many runs with limited concurrency, for `Coordinator.map`, `Cluster.map` and the command line."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import queue
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Generator, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
 
-from agentraft_ray._protocol.records import needs_people
-from agentraft_ray.client._window import SubmissionWindow
-from agentraft_ray.errors import AgentRaftError, StoreError
+from agentraft_ray._runtime.event_loop import EventLoopThread
+from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult
+from agentraft_ray.result import RunResult, error_result
 
-__all__ = ["Batch", "refused"]
+__all__ = ["Batch", "OnWaiting", "refused"]
 
-_MIN_PAUSE_S = 0.5  # before resuming a run whose wait is over
+_DEFAULT_CONCURRENCY = 1_000
+_MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
+_POLL_S = 0.2  # the longest time for which the consumer blocks, so that progress is reported and Ctrl-C works
+_RECHECK_S = 0.5  # between two checks of the waiting runs
+
+OnWaiting = Callable[[Callable[[], None] | None], None]
+"""Called when a followed run starts a long wait. If the run needs a human, the argument is a function that stops following it."""
 
 
 class Batch:
-    """Drives runs until each has finished or waits for a human.
+    """Follows runs until each has finished or waits for a human. Iterate once, with `results` or `blocking_results`.
+
+    A run that waits for a human stays followed, so a decision continues it, but it does not count towards `max_concurrency`. It is returned
+    as a waiting result when nothing else is running, or when a thousand runs wait.
 
     Args:
-        drive: Runs a task, or resumes a run by its id, until it finishes or waits.
+        follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
-        retry_s: The pause before resuming a run that waits for a verifier.
-        stop: Once this is set, nothing more is started or resumed.
-        on_waiting: Called when a run has started to wait for a human.
+        max_concurrency: The maximum number of runs in progress. None selects the default, and logs a warning when that is reached.
+        on_change: Called by the consumer whenever it is about to wait, so that it can report progress.
 
-    Attributes:
-        waiting: The results of the runs that currently wait for a human.
+    Raises:
+        InvalidConfig: `max_concurrency` is less than 1.
     """
 
     def __init__(
         self,
-        drive: Callable[[Task | str], Awaitable[RunResult]],
+        follow: Callable[[Task | str, OnWaiting], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
         max_concurrency: int | None,
-        retry_s: float,
-        stop: asyncio.Event | None = None,
-        on_waiting: Callable[[], None] = lambda: None,
+        on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        self._drive = drive
+        if max_concurrency is not None and max_concurrency < 1:
+            raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
+        self._follow = follow
         self._undecided = undecided
-        self._window = SubmissionWindow(max_concurrency)
-        self._retry_s = retry_s
-        self._stop = stop or asyncio.Event()
-        self._on_waiting = on_waiting
-        self._tasks: set[asyncio.Task[RunResult]] = set()
-        self._done: asyncio.Queue[asyncio.Task[RunResult]] = asyncio.Queue()
-        self.waiting: list[RunResult] = []
+        self._limit = max_concurrency or _DEFAULT_CONCURRENCY
+        self._at_limit = ThrottledWarning() if max_concurrency is None else None
+        self._on_change = on_change
+        self._unreturned = 0  # changed only by the consumer; the attributes below are changed only on the event loop
+        self._ended: queue.SimpleQueue[RunResult | BaseException | None] = queue.SimpleQueue()  # None only wakes the consumer
+        self._has_changed = asyncio.Event()
+        self._tasks: dict[asyncio.Task[RunResult], Task | str] = {}
+        self._waiting: dict[asyncio.Task[RunResult], Callable[[], None]] = {}
+        self._decided = 0  # waiting runs that had a decision at the last check
+        self._check: asyncio.Task[None] | None = None
+
+    @property
+    def waiting(self) -> int:
+        """The number of runs that wait for a human and have not been returned."""
+        return max(0, len(self._waiting) - self._decided)
 
     @property
     def running(self) -> int:
-        """The number of runs in progress."""
-        return len(self._tasks)
+        """The number of other runs that have not been returned."""
+        return self._unreturned - self.waiting
 
-    async def results(self, wanted: Iterable[Task | str]) -> AsyncGenerator[RunResult, None]:
-        """Yield the results in the order in which the runs end, and then those of the runs that still wait for a human."""
-        items = iter(wanted)
+    # --- the consumer --------------------------------------------------------------------------------------------------------
+
+    async def results(self, items: Iterable[Task | str] | AsyncIterable[Task | str]) -> AsyncGenerator[RunResult, None]:
+        """Follow the runs on the running event loop, and yield their results in the order in which they end."""
+        may_start = asyncio.Event()
+        starter = asyncio.create_task(self._start_all(items, may_start))
+        starter.add_done_callback(lambda _: self._put(None))
         try:
-            while True:
-                while self._window.has_capacity(len(self._tasks)) and not self._stop.is_set() and (item := next(items, None)) is not None:
-                    task = asyncio.create_task(self._drive_through_outages(item))
-                    task.add_done_callback(self._done.put_nowait)
-                    self._tasks.add(task)
-                if self._tasks:
-                    if (result := await self._next_result()) is not None:
-                        yield result
-                elif decided := await self._take_decided():
-                    items = iter(decided)
-                else:
-                    break
-            while self.waiting:
-                yield self.waiting.pop(0)
+            while self._unreturned or not starter.done():
+                if self._ended.empty():
+                    await self._wait_for_change(is_exhausted=starter.done())
+                    continue
+                may_start.set()
+                if (result := self._returned(self._ended.get())) is not None:
+                    yield result
+                elif starter.done():
+                    starter.result()
+            starter.result()
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            starter.cancel()
+            await asyncio.gather(starter, *self._cancel(), return_exceptions=True)
 
-    async def _next_result(self) -> RunResult | None:
-        task = await self._done.get()
-        self._tasks.remove(task)
-        if not task.result().is_parked:
-            return task.result()
-        self.waiting.append(task.result())
-        self._on_waiting()
-        return None
-
-    async def _drive_through_outages(self, item: Task | str) -> RunResult:
-        while True:
-            try:
-                result = await self._drive(item)
-            except AgentRaftError as error:
-                return refused(item, error)
-            if not result.is_parked or needs_people(result.waits, result.resume_at):
-                return result
-            wait_s = self._retry_s if result.resume_at is None else result.resume_at - time.time()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stop.wait(), max(_MIN_PAUSE_S, wait_s))
-                return result
-            item = result.run_id
-
-    async def _take_decided(self) -> list[str]:
-        """Remove the waiting runs that have been decided meanwhile, and return their ids."""
-        if self._stop.is_set() or not self.waiting:
-            return []
+    def blocking_results(self, items: Iterable[Task | str], loop: EventLoopThread) -> Generator[RunResult, None, None]:
+        """Like `results`, but follow the runs on `loop`. The items are taken in the calling thread, where they may block."""
+        source, is_exhausted = iter(items), False
         try:
-            undecided = await self._undecided([result.run_id for result in self.waiting])
-        except StoreError:  # the results are still valid
-            return []
-        decided = [result.run_id for result in self.waiting if result.run_id not in undecided]
-        self.waiting = [result for result in self.waiting if result.run_id in undecided]
-        return decided
+            while self._unreturned or not is_exhausted:
+                if self._ended.empty() and not is_exhausted and self._has_capacity():
+                    if (item := next(source, None)) is not None:
+                        loop.call(partial(self._start, item))
+                        self._unreturned += 1
+                    is_exhausted = item is None
+                elif (result := self._returned(self._next_ended(loop, is_exhausted=is_exhausted))) is not None:
+                    yield result
+        finally:
+            with contextlib.suppress(StoreUnavailable):
+                loop.call(self._cancel)
+
+    async def _start_all(self, items: Iterable[Task | str] | AsyncIterable[Task | str], may_start: asyncio.Event) -> None:
+        async for item in items if isinstance(items, AsyncIterable) else _each(items):
+            self._start(item)
+            self._unreturned += 1
+            while not self._has_capacity():
+                may_start.clear()
+                await may_start.wait()
+
+    async def _wait_for_change(self, *, is_exhausted: bool) -> None:
+        self._has_changed.clear()
+        self._check_if_due(is_idle=is_exhausted)
+        self._on_change()
+        try:
+            async with asyncio.timeout(_POLL_S):
+                await self._has_changed.wait()
+        except TimeoutError:  # an async source may not have another item for a long time
+            self._check_if_due(is_idle=self._ended.empty() and self._has_capacity())
+
+    def _next_ended(self, loop: EventLoopThread, *, is_exhausted: bool) -> RunResult | BaseException | None:
+        if self._ended.empty():
+            if self._waiting or loop.is_closed:
+                loop.call(partial(self._check_if_due, is_idle=is_exhausted))
+            self._on_change()
+        try:
+            return self._ended.get(timeout=_POLL_S)
+        except queue.Empty:
+            return None
+
+    def _returned(self, ended: RunResult | BaseException | None) -> RunResult | None:
+        if isinstance(ended, BaseException):
+            raise ended
+        self._unreturned -= ended is not None
+        return ended
+
+    def _has_capacity(self) -> bool:
+        has_capacity = self._unreturned - len(self._waiting) < self._limit
+        if not has_capacity and self._at_limit is not None:
+            self._at_limit.log("map has reached its default limit of %d runs at a time. Set max_concurrency= to change it.", self._limit)
+        return has_capacity
+
+    # --- the event loop ------------------------------------------------------------------------------------------------------
+
+    def _start(self, item: Task | str) -> None:
+        task = asyncio.create_task(self._run(item))
+        self._tasks[task] = item
+        task.add_done_callback(self._task_done)
+
+    async def _run(self, item: Task | str) -> RunResult:
+        try:
+            return await self._follow(item, partial(self._note_wait, asyncio.current_task()))
+        except AgentRaftError as error:
+            return refused(item, error)
+
+    def _note_wait(self, task: asyncio.Task[RunResult] | None, stop: Callable[[], None] | None) -> None:
+        if task is None or task not in self._tasks:
+            return
+        if stop is None:
+            self._waiting.pop(task, None)
+        else:
+            self._waiting[task] = stop
+        self._put(None)
+
+    def _task_done(self, task: asyncio.Task[RunResult]) -> None:
+        item = self._tasks.pop(task)
+        self._waiting.pop(task, None)
+        if task.cancelled():
+            self._put(refused(item, StoreUnavailable("the cluster was closed before the run had finished. Map the same tasks again.")))
+        else:
+            self._put(task.exception() or task.result())
+
+    def _put(self, ended: RunResult | BaseException | None) -> None:
+        self._ended.put(ended)
+        self._has_changed.set()
+
+    def _check_if_due(self, *, is_idle: bool) -> None:
+        is_due = len(self._waiting) >= (max(1, min(len(self._tasks), _MAX_WAITING)) if is_idle else _MAX_WAITING)
+        if is_due and (self._check is None or self._check.done()):
+            self._check = asyncio.create_task(self._return_undecided())
+
+    async def _return_undecided(self) -> None:
+        """Stop following the runs that still wait. While decided runs continue, the others are held back up to the limit."""
+        waiting = [(task, _run_id(self._tasks[task]), stop) for task, stop in self._waiting.items()]
+        run_ids = [run_id for _, run_id, _ in waiting]
+        try:
+            undecided = await self._undecided(run_ids)
+        except StoreError:  # they were waiting when the store last answered
+            undecided = set(run_ids)
+        self._decided = sum(run_id not in undecided for run_id in run_ids)
+        if not self._decided or len(waiting) >= _MAX_WAITING:
+            for task, run_id, stop in waiting:
+                if run_id in undecided and self._waiting.get(task) is stop:
+                    stop()
+        await asyncio.sleep(_RECHECK_S)
+
+    def _cancel(self) -> list[asyncio.Task[object]]:
+        tasks: list[asyncio.Task[object]] = [*self._tasks, *filter(None, [self._check])]
+        for task in tasks:
+            task.cancel()
+        return tasks
 
 
 def refused(item: Task | str, error: AgentRaftError) -> RunResult:
-    """Return the result of a run in a batch that could not start or resume."""
-    kind, run_id = type(error).__name__, item.id if isinstance(item, Task) else item
-    return RunResult(run_id, success=False, status="failed", error=f"{kind}: {error}", error_kind=kind)
+    """Return the result of a run in a batch that could not start or resume: waiting if the store is unavailable, otherwise failed."""
+    result = error_result(_run_id(item), error, 0, time.perf_counter())
+    return result if isinstance(error, StoreUnavailable) else replace(result, status="failed", waiting_for=())
+
+
+def _run_id(item: Task | str) -> str:
+    return str(item.id) if isinstance(item, Task) else item
+
+
+async def _each(items: Iterable[Task | str]) -> AsyncGenerator[Task | str, None]:
+    for item in items:
+        yield item

@@ -16,16 +16,25 @@ from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray.client._batch import Batch
+from agentraft_ray.client._batch import Batch, OnWaiting
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._subscriptions import undecided
-from agentraft_ray.errors import InvalidConfig, RunExpired, RunWaiting
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult, error_result
 
-__all__ = ["BlockingRunHandle", "Coordinator", "ManagerConnection", "RunHandle", "Submitted", "background_result"]
+__all__ = [
+    "BlockingRunHandle",
+    "Coordinator",
+    "ManagerConnection",
+    "RunHandle",
+    "Submitted",
+    "background_result",
+    "batch_of",
+    "follow_item",
+]
 
 T = TypeVar("T")
 Params = ParamSpec("Params")
@@ -59,8 +68,10 @@ async def background_result(work: asyncio.Task[RunResult], run_id: str, steps_to
 class ManagerConnection(Protocol):
     """The way from a coordinator to the manager that executes its pipeline. A `task` of None stands for a run that must exist."""
 
-    async def run(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> RunResult:
-        """Start or resume a run, and return its result when it finishes or waits."""
+    async def run(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+    ) -> RunResult:
+        """Start or resume a run, and return its result when it finishes or waits. With `on_waiting`, a wait is reported there instead."""
 
     async def submit(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> Submitted:
         """Start or resume a run in the background."""
@@ -159,9 +170,9 @@ class Coordinator:
         """Run many tasks, and yield their results in the order in which the runs end.
 
         A task that cannot start gives a failed result. Transient failures, such as provider outages, are waited out. Runs that wait for a
-        human do not count towards `max_concurrency`. When nothing else is running, those that have been decided continue, and the others
-        are yielded as waiting results. Tasks with their own ids can be mapped again after a crash: finished runs are answered from their
-        logs, and the others resume.
+        human do not count towards `max_concurrency`, and continue as soon as they are decided. They are yielded as waiting results when
+        nothing else is running, or when there are a thousand of them. Tasks with their own ids can be mapped again after a crash: finished
+        runs are answered from their logs, and the others resume.
 
         Args:
             tasks: The tasks. The next one is taken only when it can start.
@@ -170,13 +181,7 @@ class Coordinator:
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
         """
-        batch = Batch(
-            lambda item: self.run(item) if isinstance(item, Task) else self.resume(item),
-            lambda run_ids: self.connection.call(undecided(self.client.store, run_ids)),
-            max_concurrency,
-            self.compiled.limits.verifier_park_retry_s,
-        )
-        async with contextlib.aclosing(batch.results(_checked(task) for task in tasks)) as results:
+        async with contextlib.aclosing(batch_of(self, max_concurrency).results(map(_checked, tasks))) as results:
             async for result in results:
                 yield result
 
@@ -333,6 +338,18 @@ class Coordinator:
         await self.close()
 
 
+def batch_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> Batch:
+    """Return a batch of runs of this coordinator."""
+    store, call = coordinator.client.store, coordinator.connection.call
+    return Batch(functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change)
+
+
+async def follow_item(coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None) -> RunResult:
+    """Run a task, or resume a run by its id. See `ManagerConnection.run`."""
+    run_id, task = (item.id, item) if isinstance(item, Task) else (item, None)
+    return await coordinator.connection.run(check_run_id(run_id), task, None, coordinator.on_event, on_waiting)
+
+
 def _checked(task: Task) -> Task:
     run_id_of(task, None)
     return task
@@ -343,6 +360,10 @@ async def _take(events: AsyncIterator[Event], count: int) -> list[Event]:
     while len(batch) < count and (event := await anext(events, None)) is not None:
         batch.append(event)
     return batch
+
+
+def _progress_of(result: RunResult) -> tuple[object, ...]:
+    return result.status, result.error, result.verified_count, result.rollbacks, result.cost
 
 
 class RunHandle:
@@ -366,12 +387,24 @@ class RunHandle:
         """Wait until the run has finished, also while it waits for a human or a verifier. Cancelling the call does not affect the run.
 
         If the coordinator is closed meanwhile, or the event loop of the run ends, the result is waiting. The next call recovers the run.
+        If the run has failed and was retried since, the call waits for the result of the retry.
         """
         with waits_for_run():
-            if self._submitted is None:
-                coordinator = self.coordinator
-                self._submitted = await coordinator.connection.submit(self.run_id, None, None, coordinator.on_event)
-            return await self._submitted.result()
+            result = await (self._submitted or await self._follow()).result()
+            return await (await self._follow()).result() if await self._is_outdated(result) else result
+
+    async def _follow(self) -> Submitted:
+        self._submitted = await self.coordinator.connection.submit(self.run_id, None, None, self.coordinator.on_event)
+        return self._submitted
+
+    async def _is_outdated(self, known: RunResult) -> bool:
+        """Return True if the run was retried after this result."""
+        if known.status not in ("failed", "cancelled"):
+            return False
+        try:
+            return _progress_of(await self.status()) != _progress_of(known)
+        except AgentRaftError:  # the log has expired or cannot be read
+            return False
 
     async def status(self) -> RunResult:
         """Return the current state of the run from its log."""

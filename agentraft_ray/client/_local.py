@@ -8,10 +8,12 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import needs_people
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import end_unattended
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
@@ -24,6 +26,7 @@ from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._runtime.recovery import changed_pipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
+from agentraft_ray.client._batch import OnWaiting
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
@@ -76,13 +79,13 @@ class _Host:
 class _Caller:
     """The `Follower` for a task of this process that waits for a run. It holds the owner's lease from `start` to the end of `result`."""
 
-    __slots__ = ("_client", "_events", "_host", "_outcome", "_run", "_run_id", "_started", "_task", "_until_waiting", "_woken")
+    __slots__ = ("_client", "_events", "_host", "_on_waiting", "_outcome", "_run", "_run_id", "_started", "_task", "_woken")
 
-    def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None, *, until_waiting: bool) -> None:
+    def __init__(self, host: _Host, client: Client, run_id: str, hook: EventHook | None, on_waiting: OnWaiting | None) -> None:
         self._host = host
         self._client = client
         self._run_id = run_id
-        self._until_waiting = until_waiting
+        self._on_waiting = on_waiting  # None means that a wait ends the call
         self._events = None if hook is None else EventSequencer(client.logs, run_id, host.hosted.plan, hook)
         self._started = time.perf_counter()
         self._task: asyncio.Task[Any] | None = None
@@ -115,7 +118,7 @@ class _Caller:
         except asyncio.CancelledError:
             self._run = self._run or manager.runs.get(self._run_id)
             if self._outcome is None and manager.release(self._run_id, self):
-                self._until_waiting = True
+                self._on_waiting = None
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(manager.scheduler.drain_s):
                         await self._wait()
@@ -184,13 +187,25 @@ class _Caller:
             self._events.event(announce)
 
     def waiting(self, run: ManagedRun[Any]) -> bool:
-        if not (self._until_waiting or run.is_gone or any(wait.kind == "rewound" for wait in run.state.parked or ())):
-            return True
+        waits = run.state.parked or ()
+        if self._on_waiting is None or run.is_gone or any(wait.kind == "rewound" for wait in waits):
+            self._end_waiting(run)
+            return False
+        self._on_waiting(partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None)
+        return True
+
+    def _stop_following(self, run: ManagedRun[Any]) -> None:
+        """End the call with a waiting result, unless the run has continued meanwhile."""
+        is_idle = run.is_gone or (run.ready is None and run.machine.idle)
+        if self._outcome is None and is_idle and run.state.parked is not None and needs_people(run.state.parked, run.machine.wake_at):
+            self._end_waiting(run)
+            self._host.manager.unfollow(self._run_id, self)
+
+    def _end_waiting(self, run: ManagedRun[Any]) -> None:
         assert run.commits is not None
         result = result_with(run.state, run.outputs, run.commits, self._started, None)
         result.resume_at = run.machine.wake_at
         self._end(result, run)
-        return False
 
     def finished(self, report: RunReport) -> None:
         self._end(report, report.run)
@@ -238,12 +253,14 @@ class LocalConnection:
         self._loops: dict[asyncio.AbstractEventLoop, _LoopState] = {}
         self._loops_lock = threading.Lock()
 
-    async def run(self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None) -> RunResult:
+    async def run(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None, on_waiting: OnWaiting | None = None
+    ) -> RunResult:
         """See `ManagerConnection.run`."""
         started = time.perf_counter()
         try:
             host = await self._open()
-            caller = _Caller(host, self._client, run_id, hook, until_waiting=True)
+            caller = _Caller(host, self._client, run_id, hook, on_waiting)
             await caller.start(self._submission(host, run_id, task, budget, in_background=False))
         except DurabilityUnverified:
             raise
@@ -271,7 +288,7 @@ class LocalConnection:
         submission, created = self._submission(host, run_id, task, budget, in_background=True), False
         work = host.background.get(run_id)
         if work is None or work.done():
-            caller = _Caller(host, self._client, run_id, hook, until_waiting=False)
+            caller = _Caller(host, self._client, run_id, hook, lambda _: None)
             created = await caller.start(submission)
             work = host.background[run_id] = asyncio.create_task(caller.result(), name=f"run {run_id}")
             work.add_done_callback(lambda done: host.forget(run_id, done))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
@@ -161,16 +160,10 @@ async def refuse_absent(logs: RunLogs, run_id: str) -> RunMeta:
     return meta
 
 
-_AT_A_TIME = 100  # inboxes that are read at once
-
-
 async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
     """Those of some waiting runs that still wait, with no decision on its way. Raises StoreError."""
-    silent: list[str] = []
-    for start in range(0, len(run_ids), _AT_A_TIME):
-        some = run_ids[start : start + _AT_A_TIME]
-        inboxes = await asyncio.gather(*map(store.inbox, some))
-        silent += [run_id for run_id, commands in zip(some, inboxes, strict=True) if not commands]
+    inboxes = await store.inboxes(run_ids)
+    silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
     # A command leaves the inbox with the record that follows from it, so the log is read after the inbox.
     metas = await store.metas(silent)
-    return {run_id for run_id, meta in zip(silent, metas, strict=True) if isinstance(meta, RunMeta) and meta.status == "parked"}
+    return {run_id for run_id, meta in zip(silent, metas, strict=True) if not isinstance(meta, RunMeta) or meta.status == "parked"}

@@ -17,7 +17,7 @@ from agentraft_ray.cluster._signals import wait_for_stop_signal
 from agentraft_ray.serve._cluster_host import opened_on_cluster
 from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of, with_token
+from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, reject_settings, tokens_of, with_token
 
 __all__ = ["deployment", "run"]
 
@@ -33,6 +33,9 @@ def deployment(settings: ServeSettings, place: ClusterSettings, *, replicas: int
     with importing_extra("Ray Serve", "ray-serve"):
         from ray import serve  # noqa: PLC0415
     refuse_open_door(settings.host, tokens_of(settings))
+    reject_settings(settings, "Ray Serve", "client_timeout_s")
+    if place.directory is not None:  # a replica may have another working directory
+        place = place.model_copy(update={"directory": place.directory.resolve()})
 
     def build() -> FastAPI:
         return create_app(settings, opened_on_cluster(settings, place))
@@ -55,6 +58,8 @@ def run(settings: ServeSettings, place: ClusterSettings, ready: Callable[[Listen
 
         before = serve.status()
         is_shared = bool(before.proxies or before.applications)
+        if is_shared:
+            reject_settings(settings, "a Ray Serve that is already running", "host", "port")
         serve.start(http_options={"host": settings.host, "port": settings.port})
         try:
             serve.run(application, name=_APPLICATION, route_prefix="/")

@@ -30,7 +30,7 @@ from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
 from agentraft_ray.serve._services import Opening, opened_here
 from agentraft_ray.serve._verifiers import calibrations_of
-from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, tokens_of
+from agentraft_ray.serve.settings import ServeSettings, refuse_open_door, reject_settings, tokens_of
 
 __all__ = ["create_app", "from_settings"]
 
@@ -49,6 +49,7 @@ def from_settings() -> FastAPI:
     ``uvicorn --factory agentraft_ray.serve.app:from_settings``. Raises InvalidConfig.
     """
     settings = made(ServeSettings)
+    reject_settings(settings, "another ASGI server", "port", "client_timeout_s")
     return create_app(settings, opened_here(settings, settings_here()))
 
 

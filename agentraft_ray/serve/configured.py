@@ -7,7 +7,7 @@ from typing import Any
 from agentraft_ray.cluster._settings import made
 from agentraft_ray.cluster._stores import settings_here
 from agentraft_ray.serve._ray_serve import deployment
-from agentraft_ray.serve.settings import ServeSettings
+from agentraft_ray.serve.settings import ServeSettings, reject_settings
 
 __all__ = ["application"]
 
@@ -18,4 +18,6 @@ def application(arguments: dict[str, str]) -> Any:
     One replica, which joins the deployment of AgentRaft that the settings name, or launches it: then that ends with the replica, and the
     next one resumes its runs. Raises InvalidConfig.
     """
-    return deployment(made(ServeSettings, **arguments), settings_here())
+    settings = made(ServeSettings, **arguments)
+    reject_settings(settings, "a Ray Serve configuration", "port")
+    return deployment(settings, settings_here())

@@ -16,7 +16,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided, RetryPolicy
 from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
 
-__all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "tokens_of", "with_token"]
+__all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "reject_settings", "tokens_of", "with_token"]
 
 
 class PipelineSettings(BaseModel):
@@ -127,6 +127,13 @@ def refuse_open_door(host: str, tokens: Tokens) -> None:
             f"a server on {host} would obey anyone: make a token with `agentraft serve --new-token NAME` and name its "
             "file by --tokens-file, or run `agentraft serve` on 127.0.0.1, which makes one by itself"
         )
+
+
+def reject_settings(settings: ServeSettings, server: str, *names: str) -> None:
+    """Raise InvalidConfig if one of these settings differs from its default, because `server` manages the connections."""
+    for name in names:
+        if (value := getattr(settings, name)) != ServeSettings.model_fields[name].default:
+            raise InvalidConfig(f"{name} must be left unset with {server}, got {value!r}. Configure it in that server instead.")
 
 
 def with_token(settings: ServeSettings) -> tuple[ServeSettings, str]:

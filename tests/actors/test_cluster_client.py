@@ -9,12 +9,13 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task
+from agentraft_ray import Event, Pipeline, Step, StepContext, Task
+from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._runtime.event_loop import EventLoopThread
-from agentraft_ray.actors.rpc.messages import Outcome
+from agentraft_ray._runtime.observers import EventSequencer
+from agentraft_ray.actors.rpc.messages import EventNotification, Outcome, SubscriptionStarted
 from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.client._coordinator import BlockingRunHandle
-from agentraft_ray.cluster._results import Results
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import COMPILED, FakeCoordinator, client_of, cluster_of, coordinator_of
@@ -59,14 +60,14 @@ def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
     def tasks() -> Iterator[Task]:
         yield ONE
         deadline = time.monotonic() + WAIT_S
-        while results._ended.empty() and time.monotonic() < deadline:
+        while results._batch._ended.empty() and time.monotonic() < deadline:
             time.sleep(0.001)
         yield TWO
         asked.append("three")
         yield THREE
 
     with cluster_of(peer) as cluster:
-        results = Results(cluster, COMPILED, tasks(), 10, False)
+        results = cluster.map(coordinator_of(cluster), tasks())
         assert next(iter(results)).task_id == "one"
         assert asked == []
 
@@ -85,7 +86,7 @@ async def test_an_output_that_does_not_fit_its_type_any_more_comes_as_plain_data
     peer.outcomes = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
     changed = replace(COMPILED, pipeline=Pipeline([Step("a", report)]))
     with cluster_of(peer) as cluster:
-        results = Results(cluster, changed, [ONE], 10, False)
+        results = cluster.map(cluster._coordinator(changed), [ONE])
         async with asyncio.timeout(WAIT_S):
             (result,) = [result async for result in results]
     assert (result.status, result.output) == ("succeeded", {"words": "many"})
@@ -140,3 +141,29 @@ def test_a_call_that_would_wait_for_itself_is_refused() -> None:
         background.run(hook(), WAIT_S)
     assert background.run(patient_hook(), WAIT_S) == "seen"
     background.stop()
+
+
+def test_coordinator_of_another_cluster_is_rejected() -> None:
+    with cluster_of(FakeCoordinator()) as cluster, cluster_of(FakeCoordinator()) as other:
+        with pytest.raises(InvalidConfig, match="another one"):
+            cluster.map(coordinator_of(other), [ONE])
+        with pytest.raises(InvalidConfig, match="another one"):
+            cluster.submit(coordinator_of(other), ONE)
+
+
+def test_events_reach_the_hook_after_the_loop_of_the_submitter_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(EventSequencer, "attached", lambda self, _: setattr(self, "_is_attached", True))  # there is no log to read
+    peer, seen = FakeCoordinator(), []
+
+    async def hook(event: Event) -> None:
+        seen.append(event.type)
+
+    async def finish() -> None:
+        event = EventNotification("one", Announce("run_start", -1, 0, 0, 0))
+        peer.notify(SubscriptionStarted("one", 0), event, Outcome("one", "succeeded"))
+
+    with cluster_of(peer) as cluster:
+        handle = asyncio.run(cluster._coordinator(COMPILED, hook).submit(ONE))
+        cluster.background.run(finish())
+        assert asyncio.run(handle.result()).success
+    assert len(seen) == 1

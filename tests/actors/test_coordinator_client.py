@@ -29,7 +29,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import CoordinatorClient, Subscription
 from agentraft_ray.cluster._deployment import coordinator_settings
 from agentraft_ray.cluster._settings import settings_of
-from agentraft_ray.errors import StoreUnavailable
+from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled
 from tests.actors.local_cluster import until
 
@@ -320,16 +320,15 @@ async def test_handle_that_is_awaited_while_its_coordinator_closes_gives_a_waiti
             assert (await result).status == "waiting"
 
 
-def test_auto_names_the_settings_that_a_running_deployment_does_not_have(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_auto_rejects_settings_that_a_running_deployment_does_not_have(monkeypatch: pytest.MonkeyPatch) -> None:
     running = coordinator_settings(settings_of(workers=2, max_runs=7, store="redis://:secret@store:1"))
-    monkeypatch.setattr(ray_session, "join_named", lambda: False)
+    monkeypatch.setattr(ray_session, "join_named", lambda **_: False)
     monkeypatch.setattr(ray_session, "is_running", lambda _: True)
     monkeypatch.setattr(Cluster, "connect", lambda name: Cluster(running, None, owns_ray=False))
-    Cluster.auto(workers=2, verifiers=None, coordinators=1).close()
-    assert not caplog.messages
+    resumed: list[bool] = []
+    monkeypatch.setattr(Cluster, "resume_all", lambda _: resumed.append(True))
+    with Cluster.auto(workers=2, verifiers=None, coordinators=1, log_to_driver=False, resume_all=True):
+        assert resumed
     monkeypatch.setenv("AGENTRAFT_MAX_RUNS", "8")
-    Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=").close()
-    [message] = caplog.messages
-    assert "are ignored: encryption_key, max_runs, store." in message
+    with pytest.raises(InvalidConfig, match=r"got other values for encryption_key, max_runs, store\."):
+        Cluster.auto(workers=2, store="redis://:other@store:1", encryption_key="A" * 43 + "=")

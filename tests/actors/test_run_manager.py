@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Pipeline, Step
+from agentraft_ray import Pipeline, RunResult, Step
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.definitions import Definition
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
@@ -220,16 +220,17 @@ async def test_pipelines_that_differ_in_their_code_alone_run_their_own(cluster: 
 
 
 class UserProgram:
-    """What `Cluster.resume_run` needs of a cluster."""
+    """Resumes a run as a program on a cluster does."""
 
-    resume_run, end = Cluster.resume_run, Cluster.end
+    restart = Cluster.restart
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._client_for = client.client_of
 
-    async def begin(self, compiled: CompiledPipeline, run_id: str, task: None, hook: None, *, until_waiting: bool) -> Subscriber:
-        return await self._client.submit(compiled, run_id, task, until_waiting=until_waiting)
+    async def resume(self, compiled: CompiledPipeline, run_id: str) -> RunResult:
+        await self.restart(compiled, run_id)  # type: ignore[misc]
+        return await self._client.run(compiled, run_id, None, until_waiting=True)
 
 
 async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_submit_meanwhile(cluster: LocalCluster) -> None:
@@ -243,7 +244,7 @@ async def test_a_run_is_resumed_with_the_code_of_who_resumes_it_whatever_others_
         await client.run(compiled, run_id, until_waiting=True)
     pipelines = cluster.actor(COORDINATOR).pipelines
     cluster.faults.kill_at.append((COORDINATOR, "register", "after", lambda: pipelines.use(edited.identity)))  # as a submission does
-    assert (await UserProgram(client).resume_run(own, "run", None)).status == "waiting"  # type: ignore[misc]
+    assert (await UserProgram(client).resume(own, "run")).status == "waiting"
     await client.decide("run", "approve", "ask")
     assert (await client.run(own, "run", None)).output == "This is own."
     await cluster.check("run")
@@ -255,7 +256,7 @@ async def test_a_run_that_has_finished_is_resumed_and_followed_without_a_worker(
     assert (await client.run(compiled, "run")).success
     for name in cluster.workers:
         cluster.kill(name, again=False)
-    assert (await UserProgram(client).resume_run(compiled, "run", None)).output == "This is a."  # type: ignore[misc]
+    assert (await UserProgram(client).resume(compiled, "run")).output == "This is a."
     cluster.kill(COORDINATOR)  # now nobody knows the pipeline, and nobody can say whether it loads
     assert (await client.run(compiled, "run", None)).output == "This is a."
 

@@ -8,6 +8,7 @@ import contextlib
 import inspect
 import os
 import re
+import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, fields
 from functools import cache
@@ -56,6 +57,7 @@ from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
 from agentraft_ray.serve._cluster_host import ClusterHost, opened_on_cluster
+from agentraft_ray.serve.app import from_settings
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
 from agentraft_ray.verifier.vllm._settings import EngineSettings
@@ -586,7 +588,7 @@ def test_policy_that_only_the_store_received_is_rejected() -> None:
     [
         ({"address": "127.0.0.1:1", "num_cpus": 3}, "num_cpus must be left unset"),
         ({"address": "127.0.0.1:1", "dashboard": True}, "dashboard must be left unset"),
-        ({"store": "redis://store:1", "directory": "logs"}, "directory must be omitted"),
+        ({"store": "redis://store:1", "directory": "logs"}, "directory.*must be omitted"),
         ({"group_workers": 3, "max_group_workers": 2}, "max_group_workers.*at least group_workers"),
     ],
 )
@@ -595,10 +597,30 @@ def test_launch_rejects_settings_without_effect(settings: dict[str, Any], messag
         Cluster.launch(**settings)
 
 
-def test_directory_from_the_environment_is_allowed_beside_a_store_url(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_from_the_environment_is_rejected_beside_a_store_url(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
-    with pytest.raises(InvalidConfig, match="num_cpus"):  # the next check
-        Cluster.launch(store="redis://store:1", directory="logs", address="127.0.0.1:1", num_cpus=3)
+    with pytest.raises(InvalidConfig, match=r"directory.*must be omitted"):
+        settings_of(store="redis://store:1")
+
+
+def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: dict[str, Any] = {}
+    monkeypatch.setattr(ray, "is_initialized", lambda: bool(given))
+    monkeypatch.setattr(ray, "init", given.update)
+    monkeypatch.setattr(ray_session, "_is_on_loopback_alone", lambda _: False)
+    assert ray_session.start_or_join(settings_of(log_to_driver=False), "head:6379")
+    assert given["log_to_driver"] is False
+    assert "worker.logger_thread = " in inspect.getsource(ray._private.worker.connect)
+    monkeypatch.setattr(ray._private.worker.global_worker, "logger_thread", threading.current_thread(), raising=False)
+    with pytest.raises(InvalidConfig, match="log_to_driver must be left unset"):
+        ray_session.start_or_join(settings_of(log_to_driver=False), None)
+
+
+@pytest.mark.parametrize(("name", "value"), [("port", "9000"), ("client_timeout_s", "3")])
+def test_other_servers_reject_connection_settings(name: str, value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(f"AGENTRAFT_SERVE_{name.upper()}", value)
+    with pytest.raises(InvalidConfig, match=f"{name} must be left unset with another ASGI server"):
+        from_settings()
 
 
 def test_map_rejects_settings_beside_a_coordinator() -> None:

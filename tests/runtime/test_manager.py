@@ -23,7 +23,7 @@ from agentraft_ray._runtime import command_queue
 from agentraft_ray._runtime.commands import cancel_command
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.client import Client
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -210,7 +210,9 @@ async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
     assert most == 3
 
 
-async def test_map_continues_decided_runs_and_yields_waiting_runs_last() -> None:
+async def test_map_continues_decided_runs_and_yields_waiting_runs_last(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.client._batch._POLL_S", 0)  # as on a busy machine
+
     async def approve_first(ctx: StepContext) -> str:
         if ctx.run_id == "second":
             await coordinator.approve("first", "work")
@@ -219,3 +221,41 @@ async def test_map_continues_decided_runs_and_yields_waiting_runs_last() -> None
     async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), approve_first) as coordinator:
         results = [result async for result in coordinator.map([Task("t", id="first"), Task("t", id="second")], max_concurrency=1)]
     assert [(result.run_id, result.status) for result in results] == [("first", "succeeded"), ("second", "waiting")]
+
+
+async def test_map_continues_a_decided_run_while_others_are_running() -> None:
+    async def wait_for_first(ctx: StepContext) -> str:
+        if ctx.run_id == "second":
+            await coordinator.approve("first", "work")
+            await until(lambda: store.table.runs["first"].status == "finished")
+        return "The work is done."
+
+    store = InMemoryCheckpointStore()
+    async with asyncio.timeout(WAIT_S), coordinator_for(store, wait_for_first) as coordinator:
+        results = [result async for result in coordinator.map([Task("t", id="first"), Task("t", id="second")], max_concurrency=1)]
+        assert not coordinator.connection.follows("second")
+    assert [result.status for result in results] == ["succeeded", "waiting"]
+
+
+async def test_map_returns_waiting_runs_when_too_many_are_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.client._batch._MAX_WAITING", 2)
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
+        results = coordinator.map([Task("slow"), Task("t"), Task("t")])
+        assert [(await anext(results)).status for _ in range(2)] == ["waiting"] * 2
+        await results.aclose()  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("is_read_before", [True, False])
+async def test_handle_returns_the_result_of_a_retry(is_read_before: bool) -> None:
+    def fail_once(ctx: StepContext) -> str:
+        if not ctx.attempt:
+            raise NonRetryableError("not yet")
+        return "The work is done."
+
+    async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore(), fail_once, needs_approval=False) as coordinator:
+        handle = await coordinator.submit(Task("t", id="r"))
+        if is_read_before:
+            assert await handle.result() is await handle.result()
+        await until(lambda: not coordinator.connection.follows("r"))
+        await coordinator.reopen("r")
+        assert (await handle.result()).output == "The work is done."

@@ -654,14 +654,10 @@ def test_a_store_of_ones_own_promises_no_durability(durability: str) -> None:
         wrap(Pipeline([lambda ctx: 1]), store=OwnStore(), durability=durability)
 
 
-def test_placement_says_nothing_in_one_process_and_warns_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray._api._warned", set())
-    pipeline = Pipeline([Step("a", lambda ctx: 1, num_gpus=1)])
-    with pytest.warns(UserWarning, match="num_gpus"):
-        wrap(pipeline)
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        wrap(pipeline)
+@pytest.mark.parametrize("request_", [{"num_cpus": 1}, {"num_gpus": 1}, {"resources": {"seat": 1}}])
+def test_resource_requests_are_rejected_in_one_process(request_: dict[str, Any]) -> None:
+    with pytest.raises(InvalidConfig, match="without a cluster, got them on step 'a'"):
+        wrap(Pipeline([Step("a", lambda ctx: 1, **request_)]))
 
 
 async def test_the_seeds_calls_read_an_encrypted_log() -> None:

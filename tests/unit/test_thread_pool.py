@@ -13,7 +13,7 @@ import pytest
 
 from agentraft_ray import Limits, Pipeline, Step, StepContext, Task, Verifier, VerifyInput, wrap
 from agentraft_ray._thread_pool import ThreadPool
-from agentraft_ray.client import _window as window
+from agentraft_ray.client import _batch
 from agentraft_ray.taxonomy import VerificationResult
 
 
@@ -118,7 +118,7 @@ async def test_queued_sync_steps_warn_once(caplog: pytest.LogCaptureFixture) -> 
 async def test_map_warns_only_at_its_default_limit(
     max_concurrency: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(window, "_DEFAULT_SIZE", 2)
+    monkeypatch.setattr(_batch, "_DEFAULT_CONCURRENCY", 2)
     coordinator = wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory")
     results = coordinator.map([Task("t") for _ in range(6)], max_concurrency=max_concurrency)
     assert [result.success async for result in results] == [True] * 6
@@ -146,3 +146,16 @@ async def test_run_does_not_need_the_default_executor(release: threading.Event) 
         assert (await wrap(Pipeline([Step("a", lambda ctx: "done")]), verifier=Blocking(), store="memory").run(Task("t"))).success
     release.set()
     await busy
+
+
+def test_queued_call_fails_if_the_only_thread_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    pool, queued = ThreadPool("test", 1), []
+
+    def fail(_: threading.Thread) -> None:
+        queued.append(pool.submit(int))
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", fail)
+    with pytest.raises(RuntimeError):
+        pool.submit(int)
+    assert isinstance(queued[0].exception(0), RuntimeError)
