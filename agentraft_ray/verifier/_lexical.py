@@ -69,16 +69,16 @@ class Features(NamedTuple):
 
 # Printed by `python -m benchmarks.verifiers.fit_faithfulness`.
 WEIGHTS = Features(
-    new_words=1.06,
-    new_pairs=2.20,
-    unrelated_pairs=0.93,
-    unknown_value=1.91,
-    doubted_value=0.26,
-    field_conflict=3.92,
-    field_in_text=-1.15,
-    from_record=-1.51,
+    new_words=1.05,
+    new_pairs=2.24,
+    unrelated_pairs=1.02,
+    unknown_value=2.92,
+    doubted_value=1.14,
+    field_conflict=3.90,
+    field_in_text=-1.18,
+    from_record=-1.49,
 )
-BIAS = -4.34
+BIAS = -4.38
 
 
 class ScoredSentence(NamedTuple):
