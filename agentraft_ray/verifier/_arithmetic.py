@@ -11,20 +11,23 @@ import re
 from collections.abc import Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from decimal import ROUND_HALF_UP, Decimal
-from itertools import accumulate, combinations, groupby, permutations, product
+from itertools import accumulate, combinations, groupby, islice, permutations, product
 from typing import NamedTuple
 
 from agentraft_ray.verifier._expressions import Calculation, Node, Operation, calculations, evaluate, operands_of, parts_of
 from agentraft_ray.verifier._mentions import ANY_UNIT, Mention
 from agentraft_ray.verifier._sources import Sources, last_digit, rounded_from
-from agentraft_ray.verifier._support import Support, is_decrease
+from agentraft_ray.verifier._support import Support, is_decrease, is_rule_of_thumb
 from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conversions
 
 __all__ = ["Arithmetic", "Claim"]
 
-_MAX_CLAIMS = 32  # for which a calculation is guessed
-_MAX_CALCULATIONS = 200
-_SHOWN = (3, 8, 40)  # the nearest operands of the output; a guess with fewer is more specific
+_MAX_GUESSES = 64
+_MAX_CALCULATIONS = 200  # in one text
+_MAX_DERIVED = 500  # the most recent computed values, which a claim may repeat
+_MAX_UNSUPPORTED = 256  # with more, no further claim is explained
+_MAX_SHOWN = 40  # operands from the output, the nearest ones
+_NEAREST = (3, 8)  # tried first, because a guess with fewer operands is more specific
 _MAX_GIVEN = 2_000  # operands from the sources
 _MAX_TERMS = 12  # of which any three may be added
 _MAX_COUNT = 366
@@ -86,7 +89,7 @@ class Arithmetic:
         self._positions = {claim: position for position, claim in enumerate(claims)}
         self._sources = sources
         self._scales = {*scales, *(claim.mention.size for claim in claims if claim.support and claim.mention.size > 1)}
-        self._derived: list[tuple[Decimal, frozenset[str]]] = []
+        self._derived: dict[tuple[Decimal, frozenset[str]], None] = {}  # an ordered set
         self._guesses = 0
 
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
@@ -102,7 +105,7 @@ class Arithmetic:
     def check_others(self) -> None:
         """Support the claims that repeat a computed value, or for which a specific calculation can be guessed."""
         pending = [claim for claim in self._claims if claim.support is not Support.FULL and not claim.is_miscalculated]
-        while pending:
+        while 0 < len(pending) <= _MAX_UNSUPPORTED:
             left = [claim for claim in pending if not self._explain(claim)]
             pending = left if len(left) < len(pending) else []
 
@@ -123,7 +126,7 @@ class Arithmetic:
                 claim.support, claim.is_miscalculated = Support.NONE, True
         if is_grounded:
             for part, reading in product(_steps(expression), _readings(expression, at)):
-                self._derived.append((abs(evaluate(part, reading)), units if part is expression else frozenset()))
+                self._derived[abs(evaluate(part, reading)), units if part is expression else frozenset()] = None
 
     def _operand_support(self, number: Mention, claim: Claim, expression: Operation) -> Support:
         """Return the support for an operand, which may drop the sign or the size word that it has elsewhere."""
@@ -144,7 +147,9 @@ class Arithmetic:
     def _result_support(self, expression: Operation, result: Mention, at: dict[int, Claim]) -> tuple[Support, Decimal | None]:
         """Return how well the expression gives the result, and the result before rounding."""
         best: tuple[Support, Decimal | None] = (Support.NONE, None)
-        is_exact = all(part.operator in "+-*" for part in parts_of(expression) if isinstance(part, Operation))
+        operators = {part.operator for part in parts_of(expression) if isinstance(part, Operation)}
+        is_rounded = any(at[number.start].unrounded not in (None, *map(abs, number.written)) for number in operands_of(expression))
+        is_exact = operators <= {"+", "-", "*"} and not is_rounded
         for (value, support), written in product(self._values_as(result, expression, at), result.written):
             if _rounds_to(abs(value), abs(written), result, is_exact=is_exact):
                 has_sign = (value < 0) == (written < 0) or (value < 0 and is_decrease(result))
@@ -176,8 +181,9 @@ class Arithmetic:
     def _derive(self, claim: Claim) -> None:
         number = claim.mention
         for value in (*map(abs, number.written), *filter(None, [claim.unrounded])):
-            self._derived.append((value * number.size, number.units - ANY_UNIT))
-            self._derived += [(value, frozenset())] * (number.size > 1)
+            self._derived[value * number.size, number.units - ANY_UNIT] = None
+            if number.size > 1:
+                self._derived[value, frozenset()] = None
 
     def _repeats(self, claim: Claim) -> bool:
         """Return whether a claim is a computed value, perhaps rounded or in another scale, and record that value."""
@@ -185,7 +191,7 @@ class Arithmetic:
         own = number.units - ANY_UNIT
         factors = [1 / number.size, *(scale / number.size for scale in self._scales if number.size > 1)]
         factors += [Decimal(100)] if own & _SHARES else []
-        for (value, units), factor, written in product(self._derived, factors, map(abs, number.written)):
+        for (value, units), factor, written in product(islice(reversed(self._derived), _MAX_DERIVED), factors, map(abs, number.written)):
             may_round = written >= _MIN_ROUNDED_STEPS * last_digit(written) or number.is_rough or written < 1
             is_same = value * factor == written or (may_round and _rounds_to(value * factor, written, number, is_exact=True))
             if is_same and (not units or not own or units & own or (units & _SHARES and own & _SHARES)):
@@ -204,7 +210,8 @@ class Arithmetic:
 
     def _guess(self, claim: Claim) -> bool:
         self._guesses += 1
-        if self._guesses > 2 * _MAX_CLAIMS or claim.support is Support.DOUBTFUL or (claim.mention.code and not claim.mention.units):
+        is_doubted = claim.support is Support.DOUBTFUL and not is_rule_of_thumb(claim.mention)  # a guess must not hide a wrong unit
+        if self._guesses > _MAX_GUESSES or is_doubted or (claim.mention.code and not claim.mention.units):
             return False
         known = [other for other in self._claims if other.support and not other.is_label and not other.mention.is_year]
         sizes = {one.mention.size for one in (claim, *known) if one.mention.units.isdisjoint(_SHARES)}
@@ -304,19 +311,19 @@ def _has_unit_of(result: Mention, expression: Operation) -> bool:
 
 def _is_computed(claim: _Amount, known: list[_Amount], sources: Sources, *, is_average: bool) -> bool:
     nearest = sorted(known, key=lambda one: abs(one.position - claim.position))
-    for count in _SHOWN if claim.value >= 100 * claim.step or claim.step < 1 else _SHOWN[-1:]:  # a small integer is easily explained
-        shown = sorted(nearest[:count], key=lambda one: one.position)
+    is_precise = claim.value >= 100 * claim.step or claim.step < 1  # a small integer is easily explained by chance
+    likely = nearest if is_precise else [one for one in nearest if one.units and one.units.isdisjoint(_SHARES) and claim.units & _SHARES]
+    for some in dict.fromkeys((*(tuple(likely[:count]) for count in _NEAREST), tuple(nearest[:_MAX_SHOWN]))):
+        shown = sorted(some, key=lambda one: one.position)
         if _is_among(claim, _results(claim, shown, is_average=is_average), _MAX_SHOWN_COINCIDENCE):
             return True
-        if count >= len(nearest):
-            break
-    if _is_among(claim, _changes(claim, nearest[: _SHOWN[0]], sources), _MAX_GIVEN_COINCIDENCE):
+    if _is_among(claim, _changes(claim, nearest[: _NEAREST[0]], sources), _MAX_GIVEN_COINCIDENCE):
         return True
     is_quantity = claim.units.isdisjoint(_SHARES) and (claim.units or claim.step < 1)  # a bare integer may be an id or a year
     if not is_quantity or len(given := sources.quantities(claim.units)) > _MAX_GIVEN:
         return False
     step = _ONE.scaleb(int(claim.value.normalize().as_tuple().exponent))  # round operands give round results by chance
-    alike = {one.value for one in shown if _is_alike(one.units, claim.units)}
+    alike = {one.value for one in nearest[:_MAX_SHOWN] if _is_alike(one.units, claim.units)}
     explanations: list[Callable[[Decimal], bool]] = [
         lambda value: any(value in index.totals for index in sources.indexes),
         lambda value: _is_pair(value, alike, given),
@@ -356,7 +363,11 @@ def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Itera
     if PERCENT in claim.units or not claim.units:
         scale = 100 if claim.units else 1
         for one, other in permutations(shown, 2):
-            if one.units == other.units or one.units & other.units:
+            if (
+                one.units == other.units
+                or one.units & other.units
+                or (_is_alike(one.units, other.units) and min(one.value, other.value) > _MAX_COUNT)
+            ):
                 yield scale * one.value / other.value
                 yield from [scale * abs(one.value - other.value) / other.value] * bool(claim.units)
     if claim.units & _SHARES:

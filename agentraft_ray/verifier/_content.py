@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import re
 import unicodedata
 from collections.abc import Iterator, Mapping, Set
 from typing import Any
@@ -161,9 +162,9 @@ def strict_json(text: str, *, control_characters: bool = False) -> Any:
 
 def data_of(text: str) -> Any:
     """The value of a text that is JSON but for what changes nothing: a code fence, line breaks in its texts. Raises ValueError."""
-    text = text.strip()
-    if text.startswith("```") and text.endswith("```") and "\n" in text:
-        text = text[text.index("\n") : -3]
+    text = text.removeprefix("\N{BYTE ORDER MARK}").strip()
+    if text.startswith("```") and text.endswith("```"):
+        text = re.sub(r"\A(?:[\w ]*\r?\n|(?i:json))", "", text.strip("`"))
     return strict_json(text, control_characters=True)
 
 

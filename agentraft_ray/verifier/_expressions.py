@@ -19,9 +19,12 @@ _TOKEN = re.compile(
     r"(?P<stop>[<>=!]=|[=-]>|[;:|<>]|[,.!?](?=[\s*]|\Z)|^[ \t]*[-*+•] )|(?P<line>\n)|(?P<skip>\*\*)"
     r"|(?P<equals>[=≈]|\b(?:equals|is equal to|ergibt)\b)"
     r"|(?P<operator>[+\u00d7*·÷\u2215^]|[-\u2212\u2013/](?![^\W\d_])|\b(?:x|plus|minus|times|(?:divided|multiplied) by)\b)"
+    r"|(?P<unsupported>[√±²³]|\b(?:sqrt|log|ln|exp|abs|round|mod|max|min)(?= ?[({\d]))"
     r"|(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<word>\w+(?:[-/&']\w+)*)",
     re.MULTILINE,
 )
+_IS = re.compile(r",? (?:which )?(?:is|gives|makes) ")
+_SPACED_OPERATOR = re.compile(r"\d (?:[-+*\u00d7\u2212]|plus|minus|times) \Z")
 _OPERATORS = {
     spelling: symbol
     for symbol, spellings in {
@@ -169,9 +172,11 @@ def _read_side(side: list[_Token], current: Calculation | None, found: list[Calc
 
 
 def _tokens(text: str, numbers: Iterable[Mention]) -> Iterator[_Token]:
-    end = 0
+    end, last = 0, None
     for number in numbers:
-        yield from _tokens_between(text, end, number.start)
+        is_result = last and last.units == number.units and _IS.fullmatch(text, end, number.start) and _SPACED_OPERATOR.search(last.before)
+        yield from [_Token("equals")] if is_result else _tokens_between(text, end, number.start)
+        last = number
         end = number.start + len(number.text)
         if pair := re.match(r"(\d+)/(\d+)", number.text) if number.code and number.text.count("/") == 1 else None:
             first, second = (Mention(number.text, number.start, frozenset((Decimal(part),))) for part in pair.groups())

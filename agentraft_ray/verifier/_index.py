@@ -43,10 +43,17 @@ _IMPLIED = {
     }.items()
     for word in words.split()
 }
-_ONE_OF = re.compile(r"\b(?:an?|une?|una|eine?[nms]?|last|next|past) ([^\W\d_]{3,8})\b")  # "a year"
+_ONE_OF = re.compile(r"\b(?:an?|une?|una|eine?[nms]?|last|next|past|fiscal|(?=years? end))\b ?([^\W\d_]{3,8})\b")  # "a year"
+_KEY_UNIT = re.compile(r"(?<!per)_(?!in\Z|try\Z|php\Z)([a-z]{2,3}|g)\Z")
+_KEY_UNIT_KINDS = ("mass", "volume", "length", "energy")  # other suffixes are often words: min, day
+_TRANSLITERATED = str.maketrans("łŁøØđĐı", "lLoOdDi")  # letters that Unicode does not decompose
 _WORD = re.compile(r"[^\W_]+")
 _ACCENTS = re.compile("[\u0300-\u036f]")
-_GLUED = re.compile(r"(?<=[A-Za-z][a-z]{2})(?=\d{1,4}\b)|(?<=[a-z]\d\d,)(?=(?:19|20)\d\d\b)")  # "December31,2018", as PDF files give it
+# Where text from a PDF file has lost a space: "December31,2018", "increasedby12millionin2022".
+_GLUED = re.compile(
+    r"(?=\d)(?:(?<=[A-Za-z][a-z]{2})(?=\d{1,4}\b)|(?<=[a-z]{8})|(?<=[a-z]\d\d,)(?=(?:19|20)\d\d\b))"
+    r"|(?<=illion)(?=[a-z]{2})(?!e[ns]\b|air)|(?<=\d)(?=[a-z]{8})"
+)
 _WORDS_BEFORE = re.compile(r"(?<![^\W\d_])(?:([^\W\d_])[^\W\d_]{1,40} )?([^\W\d_])([^\W\d_]{1,40}) (\d{1,4})(?![\w.,])")
 _CAPITALISED = re.compile(r"(?<![^\W_])([^\W\d_a-z][^\W_]*)(?=( [^\W\d_a-z])?)")
 
@@ -57,7 +64,9 @@ def words_of(text: str) -> list[str]:
 
 
 def _unaccented(text: str) -> str:
-    return text if text.isascii() else unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text)))
+    if text.isascii():
+        return text
+    return unicodedata.normalize("NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text))).translate(_TRANSLITERATED)
 
 
 def is_number(leaf: Any) -> bool:
@@ -66,8 +75,12 @@ def is_number(leaf: Any) -> bool:
 
 
 def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
-    """Return a number in data as a mention without text, whose context is its key."""
-    return Mention("", 0, frozenset((exact(leaf),)), units=ANY_UNIT, context=place, span=(len(place), len(place)))
+    """Return a number in data as a mention without text. Its context is its key, which may end in a unit: ``dose_mg``."""
+    suffix = _KEY_UNIT.search(place)
+    known = vocabulary().units
+    units = known.get(suffix[1]) or known.get(suffix[1].upper(), frozenset()) if suffix else frozenset()
+    units = frozenset(unit for unit in units if unit.isupper() or unit.startswith(_KEY_UNIT_KINDS)) or ANY_UNIT
+    return Mention("", 0, frozenset((exact(leaf),)), units=units, context=place, span=(len(place), len(place)))
 
 
 class Index:

@@ -99,7 +99,8 @@ _CODE_BEHIND = re.compile(r"[A-Z]\w*|[a-wyz]{1,3}\d\w*")
 _QUARTER_BEHIND = re.compile(r"(?:[^\W\d_]{1,3}|[º°ª.])? ([^\W\d_]{5,12})")
 _SIZE_BEHIND = re.compile(r"(\)? |-|)(T€|[\u0900-\u0963]{2,12}|[^\W\d_]{1,20})\.?")
 _CURRENCY_BEFORE = re.compile(r"(?<![^\W_])([A-Z]{3}|[A-Z]{1,2}\$|Rs\.?|[^\w\s(]) ?\(?\Z")
-_TABLE_BEFORE = re.compile(r"(?:[\d)|$€£\t\n] *|  |\A)\(\Z")
+_TABLE_BEFORE = re.compile(r"(?:[\d):|$€£\t\n] *|  |\A|(?i:result|income|profit|loss|earnings|flow|balance|total|ebit(?:da)?) )\(\Z")
+_MINUS_BEHIND = re.compile(r"(?<=[.,]\d\d)-(?!\S)")
 _LIST_WORD = re.compile(r" (?:and|or|und|et|y|e) ")
 _BETWEEN = r"\b(?:between|zwischen|entre|tra|fra|tussen)"
 _UNIT_BEHIND = re.compile(
@@ -107,7 +108,7 @@ _UNIT_BEHIND = re.compile(
     r"(?!(?:st|nd|rd|th|in(?= (?:[^\W\d_]{2}|\d)))(?![^\W\d_]))"  # "2nd", "5 in the evening"
     r"((?:° (?=[CF]\b)|[^\W\d_]|[^\s\w.,;:!?()\[\]|<>\"'\u2019“”„«»*_。，、；：！？]){1,20})((?: [^\W\d_]{1,20}){0,3})"
 )
-_MINUS = re.compile(r"\b(?:minus|moins|menos|meno|минус) \Z", re.IGNORECASE)
+_MINUS = re.compile(r"(?P<sign>(?:\A|[:(]|\b(?:[^\W\d]{1,3}|were|about|around)) ?)?\b(?:minus|moins|menos|meno|минус) \Z", re.IGNORECASE)
 _LABELLED = re.compile(r"[^\W\d][ ]?(?:[:=<>|]|[<>]=) {0,3}\Z")  # "timeout_s: 30"
 _ROUGHLY = re.compile(
     r"(?:\b(?:about|around|roughly|approximately|approx|some|nearly|almost|over|(?:more|less|fewer) than|under|up to|close to|at least"
@@ -190,6 +191,11 @@ class Mention(NamedTuple):
     def after(self) -> str:
         """The text that follows the value, or the range that the value opens."""
         return self.context[self.span[1] : self.span[1] + _CONTEXT_CHARS]
+
+    @property
+    def is_field(self) -> bool:
+        """Whether the value is a whole field of data."""
+        return bool(self.context) and self.span[0] == self.span[1]
 
     @property
     def is_year(self) -> bool:
@@ -476,11 +482,14 @@ def _quantity(found: re.Match[str], text: str, values: frozenset[Decimal], langu
     if not units and _LABELLED.search(lead):
         units = ANY_UNIT
     is_accounting = False
-    if found["sign"] or found["minus"] or _MINUS.search(lead):
+    minus = _MINUS.search(lead)  # a sign after a short word ("at minus 5"), and otherwise perhaps a subtraction
+    if found["sign"] or found["minus"] or (minus and minus["sign"] is not None):
         values = frozenset(-value for value in values)
     elif lead.endswith("(") and ")" in (text[end : end + 1], text[behind : behind + 1]):  # a loss, as accountants write it
         values |= frozenset(-value for value in values)
-        is_accounting = text.startswith(")", end) and bool(_TABLE_BEFORE.search(lead) or not digits.isdecimal())
+        is_accounting = text.startswith(")", end) and bool(_TABLE_BEFORE.search(lead)) and not re.fullmatch(r"(?:19|20)\d\d", digits)
+    elif minus or _MINUS_BEHIND.match(text, end):  # "1.250,00-", as banks write it
+        values |= frozenset(-value for value in values)
     is_time = re.fullmatch(r"(\d\d?)\.([0-5]\d)", digits)
     is_day = not units - ANY_UNIT and text.startswith(".", end) and re.fullmatch(r"\d\d?\.\d\d?", digits)
     is_row = "," in (text[start - 1 : start], text[end : end + 1]) or (" " in digits and decimal_mark != ",")

@@ -45,6 +45,7 @@ _LINE_CHARS = 60
 _MAX_GAP_WORDS = 2  # "Jane Smith" matches "Jane Mary Smith"
 _MIN_STEM_CHARS = 4
 _POSSESSIVE = re.compile(r"['\u2019]s\Z")
+_UMLAUTS = str.maketrans({"ä": "ae", "ö": "oe", "ü": "ue", "Ä": "Ae", "Ö": "Oe", "Ü": "Ue"})
 _ENDINGS = ("", *"s es a e o y ia n ns an ans ian ians i is ese ish ic ity ism ist ists er ers".split())  # Mexico, Mexican
 
 
@@ -87,13 +88,19 @@ def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:
 def _is_known(name: _Name, sources: Sources) -> bool:
     """Return whether the sources have each word of a name that is not an ordinary word, and do not give it another surname."""
     words = [_POSSESSIVE.sub("", word) for word in name.words]
-    if sources.has_letters(" ".join(words)) or _is_alias(words, sources):
+    whole = " ".join(words)
+    spellings = {whole, whole.translate(_UMLAUTS), re.sub("(?<=[aouAOU])e", "", whole) if _has_umlauts(sources) else whole}
+    if any(map(sources.has_letters, spellings)) or _is_alias(words, sources):
         return True
     missing = [word for word in words if not _has_word(word, sources, exactly=name.has_title)]
     if missing and (name.has_title or not (name.may_be_words or all(map(_is_ordinary, missing)))):
         return False
     pairs = ((first, second) for (first, second), written in zip(pairwise(words), name.words, strict=False) if first == written)
     return not any(_is_recombined(first, second, sources) for first, second in pairs)
+
+
+def _has_umlauts(sources: Sources) -> bool:
+    return any(umlaut in index.folded for index in sources.indexes for umlaut in "äöü")
 
 
 def _is_alias(words: list[str], sources: Sources) -> bool:
@@ -224,6 +231,9 @@ _BLOCK_QUOTE = re.compile(r"(?:^[ ]{0,3}>[^\n]*(?:\n|\Z))+", re.MULTILINE)
 _UNSPACED = re.compile("[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff]")
 _GAP = re.compile(r"\[?(?:\.\.\.|\. \. \.|…)\]?|\[[^\]]{2,40}\]")
 _RESTATED_QUESTION = re.compile(r"\b(?:question|query|frage|pregunta)\b[^.\n]{0,12}\Z", re.IGNORECASE)
+_LABEL_BEFORE = re.compile(r"\b(?:line(?: item)?|row|column|section|heading|term|titled|label+ed|listed as|under(?: the)?)(?: for| as)? \Z")
+_LABEL_AFTER = re.compile(r" (?:line|row|column|section|heading|figure)\b")
+_MAX_PARTICLE_CHARS = 4  # "of", "from": in lower case even in a title
 _NEGATIONS = frozenset(
     "not t never no cannot without neither nor nicht nie niemals kein keine keinen keinem keiner keines ohne pas jamais sans ni nunca "
     "sin non mai senza nao niet geen не нет без".split()  # "t" is the end of "don't"
@@ -235,7 +245,7 @@ _MIN_QUOTED_CHARS = 8  # the same where no spaces tell words apart: Thai, Lao, B
 def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, int, Support]]:
     """Yield each quotation that is not in the sources letter for letter, with its position and support.
 
-    A quotation is doubtful, not wrong, if the sources have each of its words: it may be a paraphrased label or title.
+    A title or the label of a row is a name, so it is doubtful and not wrong.
     """
     for quoted, start in _quotations(text):
         is_phrase = len(quoted.split()) >= _MIN_QUOTED_WORDS or len(_UNSPACED.findall(quoted)) >= _MIN_QUOTED_CHARS
@@ -243,7 +253,10 @@ def unsupported_quotations(text: str, sources: Sources) -> Iterator[tuple[str, i
             continue
         parts = [words for part in _GAP.split(quoted) if (words := words_of(part))]
         if not any(_is_quoted(parts, index) for index in sources.indexes):
-            yield quoted, start, Support.NONE
+            end = start + len(quoted) + 2
+            is_title = all(word[0].isupper() or len(word) <= _MAX_PARTICLE_CHARS for word in _WORD.findall(quoted)) and quoted[0].isupper()
+            is_label = _LABEL_BEFORE.search(text, max(0, start - 24), start) or _LABEL_AFTER.match(text, end)
+            yield quoted, start, Support.DOUBTFUL if is_label or (is_title and quoted[1:] != quoted[1:].lower()) else Support.NONE
 
 
 def _is_quoted(parts: list[list[str]], index: Index) -> bool:

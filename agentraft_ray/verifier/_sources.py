@@ -14,7 +14,7 @@ from agentraft_ray.verifier._content import normalised
 from agentraft_ray.verifier._index import SHARE, Index, indexes_of, words_of
 from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, exact
 from agentraft_ray.verifier._support import Support, is_cell, sign_support, unit_support
-from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, conversions, vocabulary
+from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, conversions, folded, vocabulary
 
 __all__ = ["Sources", "last_digit", "rounded_from"]
 
@@ -77,6 +77,8 @@ class Sources:
         yield from map(self.day_support, claim.days)
         if claim.minute is not None and self._has_minute(claim.minute):
             yield Support.FULL
+        if self._has_era(claim):
+            yield Support.FULL
         if claim.code:
             yield self._code_support(claim)
         if len(claim.fields) > 1 and all(map(self._has_value, claim.fields)):
@@ -134,10 +136,12 @@ class Sources:
         """Return whether a number without a size word has one in the sources."""
         return number.size == 1 and any(abs(value) in index.written for index in self.indexes for value in number.written)
 
-    def has_currency(self, code: str) -> bool:
-        """Return whether an amount is in this currency, or no amount is in any."""
-        stated = {unit for index in self.indexes for units in index.by_unit for unit in units if unit in CURRENCIES}
-        return not stated or code in stated or self.has_word(code.lower())
+    def has_unit(self, word: str) -> bool:
+        """Return whether an amount is in the unit or currency `word`, or no amount is in another one of its kind."""
+        units = vocabulary().units.get(folded(word), frozenset())
+        stated = {unit for index in self.indexes for some in index.by_unit for unit in some}
+        kinds = {_kind(unit) for unit in units}
+        return bool(units & stated) or kinds.isdisjoint(map(_kind, stated)) or self.has_letters(word)
 
     def has_length(self, number: Decimal) -> bool:
         """Return whether a list has this number of items."""
@@ -177,6 +181,16 @@ class Sources:
                 return Support.FULL
         is_offset = any(month == other.month and number == other.day and year in (None, other.year) for other in self._offset_days)
         return Support.FULL if is_offset else Support.NONE
+
+    def _has_era(self, claim: Mention) -> bool:
+        """Return whether the claim is a decade or a century in which a stated year lies."""
+        if decade := re.fullmatch(r"(1[89]|20)?(\d0)s", claim.text):
+            first, length = int((decade[1] or "19") + decade[2]), 10
+        elif claim.text.isdecimal() and len(claim.text) == 2 and re.match(r"(?:st|nd|rd|th)[ -]century", claim.after):
+            first, length = 100 * (int(claim.text) - 1), 100
+        else:
+            return False
+        return any(next(index.between(Decimal(first), Decimal(first + length - 1)), None) for index in self.indexes)
 
     def _durations(self, factors: dict[str, int]) -> set[int]:
         found = (
@@ -254,7 +268,8 @@ class Sources:
             return Support.FULL
         label = _LABEL.fullmatch(claim.text)
         shape = re.sub(r"\d+", "0", re.sub(r"[^\W\d]", "A", code))
-        if not label or any(shape in index.code_shapes for index in self.indexes):
+        is_form = claim.text[0].isdecimal() and "-" in claim.text
+        if not label or (not is_form and any(shape in index.code_shapes for index in self.indexes)):
             return Support.NONE
         # No source has a code that it could be a wrong copy of, so it is more like a name.
         return Support.FULL if len(label["letters"]) > 3 and self.has_word(label["letters"].lower()) else Support.DOUBTFUL
@@ -271,6 +286,10 @@ class Sources:
         if code.startswith("+"):
             return any(self._has_code(zeros + digits[cut:]) for cut in cuts for zeros in ("", "0", "00"))
         return any(other[1 + cut :] == digits for index in self.indexes for other in index.codes if other.startswith("+") for cut in cuts)
+
+
+def _kind(unit: str) -> str:
+    return "currency" if unit in CURRENCIES else unit.partition("-")[0]
 
 
 def rounded_from(claim: Mention, written: Decimal) -> tuple[Decimal, Decimal]:

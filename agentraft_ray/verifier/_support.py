@@ -7,9 +7,9 @@ from enum import IntEnum
 from itertools import takewhile
 
 from agentraft_ray.verifier._mentions import ANY_UNIT, COMMON_WORDS, Mention
-from agentraft_ray.verifier._vocabulary import folded, vocabulary
+from agentraft_ray.verifier._vocabulary import PERCENT, folded, vocabulary
 
-__all__ = ["Support", "is_cell", "is_decrease", "sign_support", "unit_support"]
+__all__ = ["Support", "is_cell", "is_decrease", "is_rule_of_thumb", "sign_support", "unit_support"]
 
 
 class Support(IntEnum):
@@ -36,6 +36,7 @@ _DECREASE = re.compile(
     re.IGNORECASE,
 )
 _PROFIT = re.compile(r"profit|surplus|earned|positive|net (?:income|earnings|gain)|gewinn|bénéfice|beneficio", re.IGNORECASE)
+_BENCHMARK = re.compile(r"\b(?:considered|rule of thumb|benchmark|threshold|ideal(?:ly)?|generally|typically)\b")
 _BELOW_ZERO = re.compile(r" (?:below|unter null|sous zéro|bajo cero|sotto zero)")
 _SENTENCE_END = re.compile(r"[.!?;] |\n")
 _CELL_END = re.compile(r"\)?(?: *(?:[\n\t|\d$(—]|\Z)|  )")
@@ -53,11 +54,17 @@ def is_decrease(number: Mention) -> bool:
     return _DECREASE.search(_sentence(number)) is not None
 
 
+def is_rule_of_thumb(number: Mention) -> bool:
+    """Return whether a round number is offered as a general benchmark, as in "a ratio above 1.5 is considered healthy"."""
+    is_round = bool(number.written) and all(len(value.normalize().as_tuple().digits) <= 2 for value in number.written)
+    return is_round and number.units <= {PERCENT} and _BENCHMARK.search(_sentence(number)) is not None
+
+
 def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Support:
     """Return the support for a claim, negative or not, from a number with the opposite sign."""
     if is_decrease(stated if is_negative else claim):
         return Support.FULL
-    if is_negative or not claim.text or any(unit.startswith("temperature") for unit in claim.units | stated.units):
+    if is_negative or claim.is_field or any(unit.startswith("temperature") for unit in claim.units | stated.units):
         return Support.NONE
     # Statements put parentheses around any amount that is subtracted, and prose repeats it without a sign.
     subject = re.split(r"[\d\n/]", claim.before)[-1][-40:] + claim.after[:12]

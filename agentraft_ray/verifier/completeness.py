@@ -39,12 +39,17 @@ _TITLE_CHARS_MAX = 200
 _TITLE_WORDS_MAX = 6
 # What people write into a field for which they have nothing.
 _NOTHING = re.compile(
-    r"[-–—.]+|n/?a|null|undefined|unknown|tb[ad]|\?+|not (?:available|specified|provided|given|stated|found|known)"
+    r"[-–—.…]+|to-?do(?::.*)?|to be (?:written|added|completed|determined|done|filled in|defined|confirmed)(?: later)?|coming soon"
+    r"|placeholder|lorem ipsum\b.*|[\[<](?:insert|add|describe|your|list|enter|write) [^\]>]*[\]>]|\{\{[^{}]*\}\}|folgt|à compléter"
+    r"|n/?a|null|undefined|unknown|tb[ad]|\?+|not (?:available|specified|provided|given|stated|found|known)"
     r"|k\. ?a\.|unbekannt|nicht angegeben|inconnue?|non (?:précisée?|spécifiée?|specificat[oa]|disponibile)"
     r"|no (?:disponible|especificad[oa]|consta)"
     r"|desconocid[oa]|不明|未知",
     re.IGNORECASE,
 )
+_COMMENT = re.compile(r"<!--.*?(?:-->|\Z)|^\[(?://|comment)\]: *(?:#|<>)[^\n]*", re.DOTALL | re.MULTILINE)
+_BLANK_MARKUP = re.compile(r"</?(?:p|br|ul|ol|li|div|span|hr|em|i|b|section|body|html) ?/?>|&nbsp;|^\s*(?:[-*+>]|\d+[.)])(?=\s|\Z)")
+_FENCE = re.compile(r"^ {0,3}(?:`{3,}|~{3,}) ?(\w*)[ \t\r]*$", re.MULTILINE)
 
 
 class CompletenessVerifier(Verifier):
@@ -128,11 +133,11 @@ def _missing(kind: str, items: Sequence[Any], output: Any) -> Iterator[str]:
         return
     text = render(output)
     if kind == "value":
-        words = Sources([output])
+        words = Sources([_COMMENT.sub("", output) if isinstance(output, str) else output])
         yield from (f"value {item}" for item in items if not _repeated(item, words))
         return
     sections = sections_of(text, map(str, items))
-    words = Sources([text])
+    words = Sources([_COMMENT.sub("", text)])
     for item in items:
         filled = _section(_title(str(item)), sections)
         if filled is None and not (kind == "required" and words.has_phrase(str(item))):
@@ -179,18 +184,36 @@ def _filled(output: Any, path: str) -> bool:
 
 
 def _says_something(value: Any) -> bool:
-    return not is_empty(value) and not (isinstance(value, str) and _NOTHING.fullmatch(value.strip()))
+    return not is_empty(value) and not (isinstance(value, str) and _is_placeholder(value))
+
+
+def _is_placeholder(text: str) -> bool:
+    """Return whether a line or field is only markup, or a stand-in such as "N/A" or "*(to be written)*"."""
+    text = _BLANK_MARKUP.sub("", text).strip()
+    return not text or any(_NOTHING.fullmatch(one) for one in (text, text.strip("*_"), text.strip("*_()[]<>. ") or text))
+
+
+def _unfenced(text: str) -> str:
+    """Return the text without a code fence around the whole document, as chat models add it."""
+    fences = list(_FENCE.finditer(text))
+    if not fences:
+        return text
+    first, last = fences[0], fences[-1] if len(fences) % 2 == 0 else None
+    before, after = text[: first.start()], text[last.end() :] if last else ""
+    is_whole = first[1].lower() in ("", "text", "txt", "plaintext", "html") and not before.strip() and not after.strip()
+    is_document = first[1].lower() in ("markdown", "md") and not any(map(_HASHES.match, before.splitlines()))
+    return text[first.end() : last.start() if last else None] if is_whole or is_document else text
 
 
 def sections_of(text: str, titles: Iterable[str] = ()) -> dict[str, bool]:
     """Title (folded, without numbering) -> whether it has anything but headings below it, subsections included.
 
     Headings are Markdown's ``#`` and underlined ones, bold lines, ``Label: text`` lines, and every line that says one of `titles` and
-    nothing else; not in fenced code.
+    nothing else; not in fenced code, unless the fence is around the whole document. Comments and placeholders are not content.
     """
     filled: dict[str, bool] = {}
     open_titles: list[tuple[int, str]] = []
-    for level, title, content in _lines(text.splitlines(), {_title(one) for one in titles}):
+    for level, title, content in _lines(_COMMENT.sub("", _unfenced(text)).splitlines(), {_title(one) for one in titles}):
         if title:
             while open_titles and open_titles[-1][0] >= level:
                 open_titles.pop()
@@ -210,7 +233,7 @@ def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]
         fence = text.startswith(("```", "~~~"))
         fenced ^= fence
         if fenced or fence:
-            yield 0, "", not fence
+            yield 0, "", bool(text) and not fence
         elif marks := _HASHES.match(line) or _HTML_HEADING.fullmatch(text):
             yield len(marks[1]) if marks[1][0] == "#" else int(marks[1]), _title(_TAG.sub("", text)), False
         elif at and _UNDERLINE.match(line):
@@ -219,12 +242,14 @@ def _lines(lines: list[str], titles: Set[str]) -> Iterator[tuple[int, str, bool]
             yield 1 if under.group(1).startswith("=") else 2, _title(text), False
         elif _BOLD.match(text) or (len(text) <= _TITLE_CHARS_MAX and _title(text) in titles):
             yield _BOLD_LEVEL, _title(text), False
+        elif _is_placeholder(text):
+            continue
         elif (lead := _LEAD.match(line)) and _title(lead["title"]) in titles:
-            yield _BOLD_LEVEL + 1, _title(lead["title"]), True
+            yield _BOLD_LEVEL + 1, _title(lead["title"]), not _is_placeholder(line[lead.end() - 1 :])
         elif label := _LABEL.match(line):
-            yield _BOLD_LEVEL + 1, _title(label["title"]), not _PAGE.fullmatch(label["text"])
+            yield _BOLD_LEVEL + 1, _title(label["title"]), not (_PAGE.fullmatch(label["text"]) or _is_placeholder(label["text"]))
         else:
-            yield 0, "", bool(text) and not _NOTHING.fullmatch(text)
+            yield 0, "", True
 
 
 def _title(text: str) -> str:

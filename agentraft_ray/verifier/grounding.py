@@ -22,7 +22,7 @@ from agentraft_ray.verifier._mentions import Mention, decimal_mark_of, declared_
 from agentraft_ray.verifier._names import unknown_identifiers, unknown_names, unsupported_quotations
 from agentraft_ray.verifier._quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.verifier._sources import Sources
-from agentraft_ray.verifier._support import Support
+from agentraft_ray.verifier._support import Support, is_rule_of_thumb
 from agentraft_ray.verifier._trace_sources import DOUBTFUL, MISCALCULATED, UNKNOWN_NAMES, UNSUPPORTED, sources_in, without_hints
 from agentraft_ray.verifier._vocabulary import CURRENCIES, vocabulary
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, is_long, nonblocking, read_in_time, settable
@@ -32,6 +32,7 @@ __all__ = ["GroundingVerifier", "given_to"]
 _CHARS_MAX = 2_000_000  # the slowest of them are read within a minute
 _WORD_VALUE_MIN = 12  # smaller numbers in words are claims only where they measure something: "one of two reasons"
 _SCALE = re.compile(r"(?<![\w.,-])([01]) ?(?:[-–]|to|bis|[àa]) ?([3-9]|10)(?![\w%]|[.,-]\d)")
+_UNIT_KEY = re.compile(r"(?:units?|uom|einheit)\Z", re.IGNORECASE)
 _CALCULATION = "calculation"
 _MISPLACED = "value in the wrong place"
 
@@ -154,7 +155,9 @@ class GroundingVerifier(Verifier):
         if not found:
             return VerificationResult.ok(reasoning="all its claims appear in its sources", verifier=self.name)
         found.sort(key=lambda one: one.support)
-        return self._abstain(found) if found[0].support is Support.DOUBTFUL else self._reject(found)
+        if found[0].support is Support.DOUBTFUL:
+            return self._abstain(found)
+        return self._reject([one for one in found if one.support is Support.NONE or one.kind == "name"])
 
     def _has_unread_slots(self, text: str) -> bool:
         keys = {re.split(r"[.\[]", place)[0] for place in self._slots} - {""}
@@ -182,8 +185,8 @@ class GroundingVerifier(Verifier):
             arithmetic.check_others()
         for (place, leaf), some in zip(parts, claims, strict=True):
             text = leaf if isinstance(leaf, str) else ""
-            if text in CURRENCIES and not sources.has_currency(text):
-                yield _Finding("currency", place, text)
+            if (text in CURRENCIES or (text and _UNIT_KEY.search(place))) and not sources.has_unit(text):
+                yield _Finding("currency" if text in CURRENCIES else "unit", place, text)
             for claim in (claim for claim in some if claim.support is not Support.FULL):
                 kind = _CALCULATION if claim.is_miscalculated else "number"
                 yield _Finding(kind, place, claim.mention.text or str(leaf), text, claim.mention.start, claim.support)
@@ -247,7 +250,7 @@ _ITEM = re.compile(r"^[ \t]*(?:[-*•]|\d{1,3}[.)])[ \t]", re.MULTILINE)
 def _claims(place: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
     """Return the values of one leaf of an output, with their support in the sources."""
     if isinstance(leaf, str):
-        return list(_claims_in_text(leaf, sources, scales))
+        return list(_claims_in_text(leaf, place, sources, scales))
     if isinstance(leaf, dt.date):
         return [Claim(Mention("", 0), sources.day_support((leaf.year, leaf.month, leaf.day)))]
     if is_number(leaf):
@@ -256,7 +259,7 @@ def _claims(place: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> li
     return [Claim(Mention("", 0), Support.NONE)] if isinstance(leaf, (float, Decimal)) else []
 
 
-def _claims_in_text(text: str, sources: Sources, scales: Set[Decimal]) -> Iterator[Claim]:
+def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal]) -> Iterator[Claim]:
     """Yield the values of a text. Counts of its own items or of a source's list need no source.
 
     Nor do numbers that label its parts (1., "Step 3", [1]), or name the scale of a rating (4.5 out of 5) or a number of decimals.
@@ -279,7 +282,10 @@ def _claims_in_text(text: str, sources: Sources, scales: Set[Decimal]) -> Iterat
             continue
         is_small = number is not None and claim.in_words and number <= _WORD_VALUE_MIN
         is_count = number in (0, 1, items) or (number is not None and sources.has_length(number)) or claim.text in ("1.0", "1:1")
-        yield Claim(claim, Support.FULL if is_small or is_count else sources.support(claim, scales))
+        is_rate = 1 in claim.values and claim.before.endswith(("every ", "each ", "per "))  # "for every $1"
+        stated = claim._replace(context=place, span=(len(place), len(place))) if place and claim.text == text else claim
+        support = Support.FULL if is_small or is_count or is_rate else sources.support(stated, scales)
+        yield Claim(claim, support or (Support.DOUBTFUL if is_rule_of_thumb(claim) else Support.NONE))
 
 
 def _kept(given: Given) -> Given:

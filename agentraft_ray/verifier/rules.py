@@ -43,10 +43,39 @@ _REPORTED = re.compile(
 )
 # The same of exceptions, which may also be the title of a report.
 _EXCEPTION = r"(?:[A-Za-z_]\w{0,60}+\.){0,8}[A-Z]\w{0,60}(?:Error|Exception)"
+_MACHINERY = (
+    r"(?:tool|function|command|request|execution|api|http|call|query|sql|database|search|connection|network|operation|action|process"
+    r"|script|fetch|invocation|server|llm|model|agent|mcp|authentication|parsing|validation|runtime)"
+)
 _RAISED = re.compile(
     rf"\s*(?:{_EXCEPTION}(?::\s|[ \t\r]*\n\s*at )"
-    r"|(?i:(?:error|fatal(?: error)?|(?:unhandled |uncaught )?exception|internal error|panic|uncaught \(in promise\))\s*:\s))"
+    r"|(?P<word>(?i:error|exception|fehler|erreur|errore)\**\s*:\**\s)"
+    r"|(?i:(?:fatal(?: error)?|(?:unhandled|uncaught) exception|internal error|panic|uncaught \(in promise\))\s*:\s|\[(?:error|fatal)\] )"
+    rf"|(?i:(?:the )?{_MACHINERY}(?: (?:{_MACHINERY}|['\"`][^'\"`\n]{{1,60}}['\"`]|\w+_\w+)){{0,3}} (?:has |was )?"
+    r"(?:failed|error|failure|timed out|timeout|crashed|aborted|exited(?= with (?:\w+ ){1,3}[1-9])"
+    r"|(?:raised|returned) an (?:error|exception))"
+    r"(?: ?[:(]|[.!]?\s*\Z|\. please (?:try|retry)| (?:with|after|due to) [^\n]{0,40}?(?:\d|error|exception|timeout)))"
+    r"|(?i:(?:failed|unable) to (?:execute|run|parse|connect|retrieve|fetch|read|open|load|invoke|generate|process)\b"
+    r"[^\n:.]{0,60}(?::\s|\.?\Z)"
+    r"|could not (?:connect|resolve host|parse)\b|max(?:imum)? (?:retries|turns|iterations|recursion depth)[^\n]{0,8} (?:exceeded|reached)"
+    r"|agent stopped due to|this model's maximum context length|\S+ is not a valid tool|time(?:d )?out after \d))"
 )
+# "Error:" and "Exception:" also open ordinary sentences. A program's message has one of these words, or is not a whole sentence.
+_FAILURE_WORDS = re.compile(
+    r"fail|can(?:no|')t|could(?: no|n')t|unable|invalid|no such|denied"
+    r"|not (?:found|be|a|set|defined|support|exist|allow|author|avail|provid)"
+    r"|refused|time(?:d )?out|unexpected|unknown|missing|exceed|unavailable|required|expired|went wrong|occurred|try again|limit|too many"
+    r"|unauthori|forbidden|overload|connect|\bapi\b|server|\btool|nicht|ungültig|fehl|impossible|échec|échou",
+    re.IGNORECASE,
+)
+_EXPLANATION = re.compile(
+    r"[^\n]{0,120}?\b(?:means|indicates|tells you|is (?:raised|thrown|caused by|shown when)|(?:occurs|happens|appears) (?:when|if|because)"
+    r"|bedeutet|signifie|significa)\b"
+)
+_CORRECTION = re.compile(r"\bshould (?:be|read|say)\b|\binstead of\b|, not |\bmisspel|\btypo\b")  # a reviewer's finding
+_DECORATION = re.compile(r"\s*(?:```\w{0,10}\n|[*#>`]+ ?|[\u274c\u26a0\u26d4\U0001f6a8]\ufe0f? ?){1,3}")
+_BLOCK_END = re.compile(r"\n[ \t]*```|\n[ \t>]*\n(?=[^\s>])")
+_MIN_SENTENCE_WORDS = 4
 # A failure if it is all that there is. Within data it may be what was asked for: the kind of an exception, the status of a page.
 _LABEL = re.compile(
     rf"\s*(?:{_EXCEPTION}"
@@ -158,18 +187,44 @@ def _goals(request: VerifyInput) -> str:
 
 def _failed_head(text: str, request: VerifyInput, *, is_all: bool = True) -> _Failure | None:
     """How a text begins that reports a failure instead of a result, or that it has a traceback; None for all other texts."""
-    if _TRACEBACK in text and _TRACEBACK_LINE.search(text):
+    if _TRACEBACK in text and _TRACEBACK_LINE.search(text) and not _explains_traceback(text):
         return _Failure("a Python traceback", quoted(_TRACEBACK))
     if is_all and len(text) <= _NO_VALUE_CHARS_MAX and text.rstrip().endswith((":", "：")):
         return _Failure("an announcement without what it announces", quoted(text.strip()))
     head = None
+    if not text[:1].isalnum() and (marks := _DECORATION.match(text)) and not _ABOUT_ERRORS.search(_goals(request)):
+        fenced, _, rest = text[marks.end() :].partition("```")
+        text = text if rest.strip() else fenced  # an error in a fence with prose below it is an explanation
     if _ANY_HEAD.match(text) and (head := _REPORTED.match(text)) is None and not _ABOUT_ERRORS.search(_goals(request)):
-        head = _RAISED.match(text) or _LABEL.fullmatch(text)
+        head = _raised(text) or _LABEL.fullmatch(text)
         if is_all and text.startswith("{") and len(text) <= _OBJECT_CHARS_MAX and _is_error_object(structured(text)):
             return _Failure("an error object")
     if head is None and is_all and len(text) <= _EXCUSE_CHARS_MAX:
         head = _excuse(text)
     return _Failure("an error message or an excuse", quoted(text[: head.end()].strip())) if head else None
+
+
+def _raised(text: str) -> re.Match[str] | None:
+    """Match the start of an error message, unless the text explains the error or is an ordinary sentence."""
+    head = _RAISED.match(text)
+    if head is None or _EXPLANATION.match(text, head.end()):
+        return None
+    rest = text[head.end() : head.end() + _EXCUSE_CHARS_MAX]
+    is_sentence = len(rest.split()) > _MIN_SENTENCE_WORDS and re.search(r"\w[.!](?:\s|\Z)", rest) is not None
+    is_prose = head["word"] and is_sentence and not _FAILURE_WORDS.search(rest)
+    return None if is_prose and (head["word"].lower().startswith("exception") or _CORRECTION.search(rest)) else head
+
+
+def _explains_traceback(text: str) -> bool:
+    """Return whether the last traceback is quoted in an answer: prose follows it, or a longer explanation precedes its code fence."""
+    before, _, after = text.rpartition(_TRACEBACK)
+    end = _BLOCK_END.search(after)
+    if end is None or text.lstrip().startswith(_TRACEBACK):
+        return False
+    rest = after[end.end() :]
+    is_fenced = before.count("```") % 2 == 1
+    is_introduced = is_fenced and re.search(r"\w\. ", before) is not None and not _FAILURE_WORDS.search(before.partition("```")[0][:60])
+    return is_introduced or (len(rest.split()) >= _MIN_SENTENCE_WORDS and not _RAISED.match(rest) and _excuse(rest.strip()) is None)
 
 
 def _excuse(text: str) -> re.Match[str] | None:

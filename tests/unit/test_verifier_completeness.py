@@ -113,3 +113,27 @@ async def test_a_table_of_contents_has_no_sections(report):
 )
 async def test_a_key_whose_value_says_that_there_is_none_is_not_filled(nothing):
     assert (await judge({"vendor": nothing, "total": 0}, keys=["vendor", "total"])).evidence == ("key vendor",)
+
+
+async def has_sections(text):
+    request = VerifyInput(Task("Report"), Step("report", str), text)
+    return (await CompletenessVerifier(sections=["Plan", "Costs"]).verify(request)).passed
+
+
+@pytest.mark.parametrize("wrapping", ["```\n{}\n```", "~~~text\n{}\n~~~", "Here it is:\n\n```md\n{}\n```\nAnything else?"])
+async def test_fence_around_the_document_is_ignored(wrapping):
+    assert await has_sections(wrapping.format("# Plan\n```sh\nmake\n```\n# Costs\nLow."))
+    assert not await has_sections(wrapping.format("# Plan\nShip it.\n# Costs"))
+
+
+@pytest.mark.parametrize(
+    "body", ["<!-- later,\nmaybe -->", "[//]: # (later)", "TODO: ask finance", "*(to be added)*", "- \n- TBD", "<p></p>", "[Insert costs]"]
+)
+async def test_comment_or_placeholder_does_not_fill_a_section(body):
+    assert not await has_sections(f"# Plan\nShip it.\n# Costs\n{body}")
+    assert await has_sections(f"# Plan\nShip it.\n# Costs\n{body}\nLow.")
+
+
+async def test_commented_section_or_empty_label_is_missing():
+    assert not await has_sections("# Plan\nShip it.\n<!--\n# Costs\nLow.\n-->")
+    assert not await has_sections("Plan: ship it\nCosts: TBD")

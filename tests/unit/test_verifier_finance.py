@@ -79,6 +79,7 @@ ANSWERS = [
     "Retention ratio = 1 - (3,193 / 5,349) = 1 - «0.5969» = «0.4031», rounded to «0.40».",
     "Working capital is $«6,465» million ($13,709 million - $7,244 million).",
     "Total assets are $36,500 million. To convert to billions, divide by 1,000: $36,500 million / 1,000 = $«36.5» billion.",
+    "It keeps 6,439 minus 1,577, which is «4,862».",
     "Coverage = $7.2 billion / $350 million = «20.6»x",
     (
         "Inventories were $4,366 million in 2018 and $4,034 million in 2017, so the average is $«4,200» million.\n"
@@ -113,6 +114,7 @@ async def test_each_wrong_result_is_rejected(answer: str) -> None:
         "6,439 - 1,577 = 6,439",
         "6,439 minus 1,577 equals 6,240",
         "6,439 - 1,577 = 8,016",
+        "6,439 - 1,577 is 6,240",
         "6,240 = 6,439 - 1,577",
         "FCF = 6,439 - 1,577\n\nFCF = 6,240",
         "It is $6,439 million - $1,577 million = $4,862 billion",

@@ -59,7 +59,7 @@ class TestCompleteness:
         assert title in verdict.hint
 
     async def test_headings_in_code_are_no_sections(self):
-        assert not (await judge(CompletenessVerifier(sections=["Usage"]), "```\n# Usage\nrun it\n```")).passed
+        assert not (await judge(CompletenessVerifier(sections=["Usage"]), "Run this:\n```\n# Usage\nrun it\n```")).passed
 
     async def test_required_takes_keys_of_data_and_sections_or_words_of_text(self):
         verifier = CompletenessVerifier(["city", "people"])

@@ -236,3 +236,49 @@ async def test_passing_verdicts_are_one_shared_value():
 def test_the_identity_tells_settings_apart():
     assert RulesVerifier().identity != RulesVerifier(min_length=2).identity
     assert RulesVerifier(required_keywords=["a"]).identity != RulesVerifier().identity
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Function call failed: timeout",
+        "Tool 'lookup' execution failed: no response",
+        "The tool call failed.",
+        "Command failed with exit code 2",
+        "API error: 503",
+        "Process exited with code 137",
+        "Unable to connect to the database",
+        "Agent stopped due to iteration limit or time limit.",
+        "[ERROR] no route to host",
+        "**Error:** the upstream host is down",
+        "\N{CROSS MARK} Error: no response",
+        "```\nError: connection refused\n```",
+        "Exception: boom",
+        "Exception: the request to the billing system could not be completed.",
+        "Error: the orders table has no column with that name.",
+        f"```\n{TRACEBACK}\n```",
+        f"I ran it:\n```\n{TRACEBACK}\n```",
+        f"{TRACEBACK}\n\nThe process has ended with status 1",
+    ],
+)
+async def test_failure_of_a_tool_is_rejected(output):
+    assert (await judge(output)).error_type is ErrorType.INCOMPLETE
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "Error: EACCES means that you lack permission for the file.",
+        "KeyError: this is raised when a dictionary lacks the key.",
+        "Exception: members of the board may park in the yard.",
+        "Error: the total should be 120, not 102.",
+        "Payment failed: the customer's card has expired.",
+        "The search failed to convince the jury, which acquitted him.",
+        "The process exited with code 0.",
+        f"```\n{TRACEBACK}\n```\nThe key is absent, so use `get`.",
+        f"You will see this:\n\n{TRACEBACK}\n\nUse `get` to read the key.",
+        f"The dictionary lacks the key. Use `get`, or you will see:\n```\n{TRACEBACK}\n```",
+    ],
+)
+async def test_explanation_of_an_error_passes(output):
+    assert (await judge(output)).passed

@@ -35,6 +35,9 @@ UNITS = [
     ("The fee is 700 Canadian dollars.", "It is C$700.", "It is USD 700."),
     ("The tank holds 10 barrels.", "It holds 420 gallons.", "It holds 315 gallons."),
     ("Store it at 77 °F.", "Store it at 25 degrees Celsius.", "Store it at 77 °C."),
+    ("Inject 40 mcg.", {"dose_mcg": 40}, {"dose_mg": 40}),
+    ("Inject 40 mcg.", {"dose": 40, "unit": "\u00b5g"}, {"dose": 40, "unit": "mg"}),
+    ({"weight_kg": 20}, "It weighs 44 lbs.", "It weighs 20 lbs."),
     ("A two-kilometer run.", "A 2 km run.", "A 3 km run."),
 ]
 SIZES = [
@@ -45,6 +48,7 @@ SIZES = [
     ("(In thousands)\nSales\n5,409,123\n", "Sales were $5.4 billion.", "Sales were $5,409,123 million."),
     ("(inmillions,exceptpershare)\nSales 636 412", "Sales were $412 million.", "Sales were $412 billion."),
     ("In EUR million. The loan is EUR 5 billion.", "It is EUR 5,000 million.", "It is EUR 5 million."),
+    ("Salesincreasedby12millionin2022.", "They rose by 12 million in 2022.", "They rose by 12 billion."),
     ({"sales_musd": 75}, "Sales were $75 million.", "Sales were $75 billion."),
     ("The price is 45 lakhs.", "It is 4.5 million.", "It is 45 crores."),
     ("Die Schulden sind auf 2 Billionen, also um 1 Billion gestiegen.", "They rose by 1 trillion.", "They rose by 1 billion."),
@@ -66,6 +70,9 @@ SIGNS_AND_CODES = [
     ("Keep it at -20 °C.", "Keep it at 20 °C below zero.", "Keep it at 20 °C."),
     ("| Result | (2,450) |", {"result": -2450}, {"result": 2450}),
     ("| Result | (2,450) |", {"loss": 2450}, {"profit": 2450}),
+    ("Net result (871), after 655", {"net": "-871"}, {"net": "871"}),
+    ("Saldo 1.250,00- EUR", {"saldo": -1250}, {"saldo": -1520}),
+    ("It is at minus 5 now.", "It is -5.", "It is minus 6."),
     ("Sales fell by 12%.", "Growth was -12%.", "Growth was -21%."),
     ("Hoboken, NJ 07030", {"zip": "07030"}, {"zip": 7030}),
     ("Account 7030", "It is 7030.", "It is 007030."),
@@ -80,6 +87,7 @@ DATES = [
     ("He left on 1 March and came back four days later.", "He came back on 5 March.", "He came back on 6 March."),
     ("Issued 2024-01-31, due in 30 days.", "It is due on 1 March 2024.", "It is due on 2 March 2024."),
     ("令和5年4月1日に開業しました。", "It opened on 1 April 2023.", "It opened on 2 April 2023."),
+    ("It opened in 1994.", "It dates from the 1990s, in the 20th century.", "It dates from the 1980s."),
     ("There are 23 cases.", "All 23 may be closed, and one may stay.", "All close on 23 May."),
     ("Open Monday, Tuesday and Friday.", "It is open three days a week.", "It is open seven days a week."),
 ]
@@ -96,6 +104,9 @@ async def test_value_matches_by_meaning(source: Any, right: Any, wrong: Any) -> 
     [
         ("The firm has 30 employees.", "It has 30 workers.", "It grew by 30%."),
         ("It takes 15 business days.", "It takes 15 days.", "It takes 15 weeks."),
+        ("Herr Müller lives in Łódź.", "We met Mr Mueller in Lodz.", "We met Mr Miller in Lodz."),
+        ("Purchases of property", 'See "Purchases of Property".', 'See "Capital Expenditures".'),
+        ("The ratio is 1.14.", "At 1.14, it is considered healthy.", "A ratio above 1.5 is considered healthy."),
         ("Take 15 drops.", "Take 15 of them.", "Take 15 ml."),
         ("Sales | 1,577\n", "Sales were $1,577.", "Sales were $1,577 million."),
         ("The balance is -75.", "The account is overdrawn by 75.", "The balance is 75."),
