@@ -77,7 +77,7 @@ class ShadowStatus(msgspec.Struct, frozen=True):
         newly_rejected: Outputs that only the shadow version rejected.
         newly_passed: Outputs that only the shadow version passed.
         undecided: Outputs on which the shadow version abstained or failed.
-        skipped: Outputs that it did not see because it or the live version was busy.
+        skipped: Outputs that it did not see because it was busy.
         disagreements: The latest 100 disagreements.
     """
 

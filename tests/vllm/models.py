@@ -45,20 +45,25 @@ def instruct() -> Path:
 
 @_built
 def encoder(path: Path) -> None:
-    """A BERT with a head over the error classes, and without token types."""
-    _save_classifier(path, _ENCODER, LABELS, {"model_input_names": ["input_ids", "attention_mask"]})
+    """A small random RoBERTa with a head over the error classes."""
+    tokenizer = transformers.AutoTokenizer.from_pretrained("FacebookAI/roberta-base")
+    size = {"hidden_size": 128, "intermediate_size": 256, "num_attention_heads": 2, "num_hidden_layers": 2, "initializer_range": 0.1}
+    inputs = {"vocab_size": len(tokenizer), "max_position_embeddings": 514, "type_vocab_size": 1}
+    config = transformers.RobertaConfig(id2label=dict(enumerate(LABELS)), **size, **inputs)
+    transformers.RobertaForSequenceClassification(config).save_pretrained(path)
+    tokenizer.save_pretrained(path)
 
 
 @_built
 def cross_encoder(path: Path) -> None:
     """A BERT with one label and token types."""
-    _save_classifier(path, _ENCODER, ["unsupported"], {})
+    _save_classifier(path, _ENCODER, ["unsupported"])
 
 
 @_built
 def decoder(path: Path) -> None:
     """Two layers of the instruct model, with a head over the error classes."""
-    _save_classifier(path, _INSTRUCT, LABELS, {}, head_std=0.02, num_hidden_layers=2)
+    _save_classifier(path, _INSTRUCT, LABELS, head_std=0.02, num_hidden_layers=2)
 
 
 @_built
@@ -70,15 +75,13 @@ def adapter(path: Path) -> None:
     peft.get_peft_model(base, config).save_pretrained(path)
 
 
-def _save_classifier(
-    path: Path, name: str, labels: Sequence[str], tokenizer: dict[str, Any], head_std: float = _HEAD_STD, **config: Any
-) -> None:
+def _save_classifier(path: Path, name: str, labels: Sequence[str], head_std: float = _HEAD_STD, **config: Any) -> None:
     config |= {"id2label": dict(enumerate(labels)), "label2id": {label: at for at, label in enumerate(labels)}}
     model = transformers.AutoModelForSequenceClassification.from_pretrained(name, dtype=torch.float32, **config)
     (head,) = (module for module in model.children() if isinstance(module, torch.nn.Linear))
     torch.nn.init.normal_(head.weight, std=head_std)
     model.save_pretrained(path)
-    transformers.AutoTokenizer.from_pretrained(name, **tokenizer).save_pretrained(path)
+    transformers.AutoTokenizer.from_pretrained(name).save_pretrained(path)
 
 
 def reference_scores(path: Path, inputs: Sequence[Sequence[str]], adapter_path: Path | None = None) -> np.ndarray:

@@ -63,10 +63,11 @@ def run_until(cluster: Cluster, verifier: Verifier, is_done: Callable[[list[RunR
     return results
 
 
-def test_replicas_follow_the_queue(cluster: Cluster, tmp_path: Path) -> None:
+def test_replicas_follow_the_queue_and_runs_survive_a_killed_actor(cluster: Cluster, tmp_path: Path) -> None:
     scaling = Scaling(max_replicas=2, target_queue_depth=1, scale_up_after_s=0, scale_down_after_s=0)
     path = model(tmp_path / "apple")
-    coordinator = wrap(PIPELINE, verifier=VLLMVerifier(path, command=COMMAND, gpus=0.05, scaling=scaling), cluster=cluster)
+    verifier = VLLMVerifier(path, command=COMMAND, gpus=0.05, scaling=scaling)
+    coordinator = wrap(PIPELINE, verifier=verifier, cluster=cluster)
     (path / "hold").touch()
     handles = [cluster.submit(coordinator, Task("the sea")) for _ in range(4)]
     until(lambda: [bool(figures["engine_pid"]) for figures in engines(cluster, path)] == [True, True])
@@ -76,7 +77,13 @@ def test_replicas_follow_the_queue(cluster: Cluster, tmp_path: Path) -> None:
     until(lambda: len(engines(cluster, path)) == 1 and sum(bool(alive(group)) for group in groups) == 1)
 
     (name,) = [name for name, figures in cluster.stats().items() if figures.get("model") == str(path)]
-    ray.kill(ray.get_actor(name, namespace="agentraft"), no_restart=False)  # unlike SIGKILL, this kills the actor's direct children too
+
+    def kill_once(results: list[RunResult]) -> bool:
+        if len(results) == 3:  # unlike SIGKILL, ray.kill also kills the actor's direct children
+            ray.kill(ray.get_actor(name, namespace="agentraft"), no_restart=False)
+        return len(results) > 20
+
+    run_until(cluster, verifier, kill_once)
     until(lambda: not any(map(alive, groups)))
 
 
@@ -110,16 +117,9 @@ def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> Non
     assert f"live    {before.shadow.version}" in CliRunner().invoke(fleet_command, catch_exceptions=False).output
 
 
-def test_runs_survive_a_killed_actor_and_no_process_is_left(cluster: Cluster) -> None:
+def test_killed_actor_leaves_no_vllm_process(cluster: Cluster) -> None:
     wrap(PIPELINE, verifier=judge(), cluster=cluster)
-    (before,) = engines(cluster, models.encoder())
-    assert len(alive(before["engine_pid"])) >= 3
-
-    def kill_once(results: list[RunResult]) -> bool:
-        if len(results) == 3:
-            os.kill(before["pid"], signal.SIGKILL)
-        return len(results) > 20
-
-    run_until(cluster, judge(), kill_once)
-    assert not alive(before["engine_pid"])
-    assert engines(cluster, models.encoder())[0]["incarnation"] != before["incarnation"]
+    (figures,) = engines(cluster, models.encoder())
+    assert len(alive(figures["engine_pid"])) >= 3
+    os.kill(figures["pid"], signal.SIGKILL)
+    until(lambda: not alive(figures["engine_pid"]))
