@@ -40,6 +40,7 @@ _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
 _FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, "365.25")))  # which need no source
 _OPERATOR_BEFORE = re.compile(r"(?:[*\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE)
+_DIVISION_BEFORE = re.compile(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z")
 _OPERATOR_AFTER = re.compile(r" ?(?:[*\u00d7/÷·](?!\*)|x )")
 _CHOICES: list[Callable[[frozenset[Decimal]], Decimal]] = [
     max,
@@ -284,8 +285,7 @@ def _is_constant(number: Mention, text: str) -> bool:
     if number.written & _FACTORS:
         is_days = 365 in number.written and "=" in text
         return bool(is_days or _OPERATOR_BEFORE.search(number.before) or _OPERATOR_AFTER.match(number.after))
-    is_divisor = re.search(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z", number.before) is not None
-    return is_divisor and number.text in ("2", "3", "4", "5") and _AVERAGE.search(text) is not None
+    return bool(number.text in ("2", "3", "4", "5") and _DIVISION_BEFORE.search(number.before) and _AVERAGE.search(text))
 
 
 def _is_structural(number: Mention, expression: Operation) -> bool:

@@ -23,6 +23,7 @@ _TOKEN = re.compile(
     r"|(?P<open>[(\[{])|(?P<close>[)\]}])|(?P<word>\w+(?:[-/&']\w+)*)",
     re.MULTILINE,
 )
+_MAY_CALCULATE = re.compile(r"[=≈+*\u00d7·\u2215(]| (?:[-\u2212/x]|plus|minus|times|by|of|equals?|ergibt) ")  # saves tokenizing
 _IS = re.compile(r",? (?:which )?(?:is|gives|makes) ")
 _SPACED_OPERATOR = re.compile(r"\d (?:[-+*\u00d7\u2212]|plus|minus|times) \Z")
 _OPERATORS = {
@@ -114,6 +115,8 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
     A calculation continues on a later line that starts with "=" or with the same label.
     """
     found: list[Calculation] = []
+    if not _MAY_CALCULATE.search(text):
+        return found
     pending: tuple[list[_Token], Calculation] | None = None
     for is_stop, tokens in groupby(_without_labels(_tokens(text, numbers)), lambda token: token.kind in ("stop", "line")):
         sides = [[]] if is_stop else _sides(tokens)
