@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 def checkout_files() -> set[str]:
     folders = [PACKAGE, PACKAGE / "actors", PACKAGE / "cluster"]
-    patterns = ("*.py", "*.lua", "py.typed", "cli/project/*", "serve/static/*")
+    patterns = ("*.py", "*.lua", "py.typed", "_cli/project/*", "serve/static/*")
     files = {file for folder in folders for pattern in patterns for file in folder.rglob(pattern) if file.is_file()}
     return {str(file.relative_to(ROOT)) for file in files}
 
