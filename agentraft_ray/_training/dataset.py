@@ -160,8 +160,8 @@ def _count_new_words(pair: Pair) -> int:
 def schedule(examples: Iterable[Example], epochs: int, rng: random.Random) -> Schedule:
     """Return, for each epoch, all unsupported examples, a new sample of the supported ones, and corrupted copies of some of those.
 
-    Most sentences are supported and easy, so the sample saves most of the time. The copies keep the model sensitive to a changed number
-    or a negation, which are rare in real outputs.
+    Most sentences are supported and easy, so the sample saves most of the time. The copies add changed numbers and negations, which are
+    rare in real outputs.
     """
     supported: list[Example] = []
     unsupported: list[Example] = []

@@ -128,7 +128,8 @@ def _load(name: str) -> tuple[Any, Any]:
     classifier = transformers.AutoModelForSequenceClassification
     labels = {"id2label": dict(enumerate(_LABELS)), "label2id": {label: at for at, label in enumerate(_LABELS)}}
     try:
-        tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+        # vLLM passes no token types to a model with two labels.
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, model_input_names=["input_ids", "attention_mask"])
         known = [label.lower() for _, label in sorted(transformers.AutoConfig.from_pretrained(name).id2label.items())]
         if "entailment" in known:
             model = classifier.from_pretrained(name, dtype=torch.float32)

@@ -62,6 +62,9 @@ def tables(verdicts: Mapping[str, Sequence[Verdict]], part: str) -> Iterator[str
         wrong = sum(one.wrong for one in rows)
         yield heading(f"{title}: {len(rows) - wrong} right, {wrong} wrong, {len({one.group for one in rows})} documents")
         columns = [metrics(some, thresholds[name]) for name, some in shown.items()]
+        for column, some in zip(columns, verdicts.values(), strict=True):
+            pooled = [one for one in some if one.set in sets]
+            column["F1, one threshold"] = _shared_f1(pooled) if len(sets) > 1 and part != "tune" else "-"
         lines = [[label, *(column[label] for column in columns)] for label in columns[0]]
         yield table(["", *shown], [line for line in lines if set(line[1:]) != {"-"}])
 
@@ -97,6 +100,12 @@ def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -
         "faults": str(faults or "-"),
         "CPU ms": f"{1_000 * statistics.fmean(one.cpu_s for one in verdicts):,.2f}" if verdicts else "-",
     }
+
+
+def _shared_f1(verdicts: Sequence[Verdict]) -> str:
+    """Return the F1 on the reporting part with one threshold for all sets."""
+    limit = thresholds_of(verdicts).best_f1
+    return "-" if limit is None else _f1_cell([one for one in verdicts if not is_tuning(one.group)], lambda one: one.score > limit)
 
 
 def _is_stopped(verdict: Verdict) -> bool:

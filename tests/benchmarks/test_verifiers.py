@@ -44,6 +44,7 @@ def test_labelled_outputs_get_a_table_per_set_and_family(tmp_path: Path, capsys:
     sizes = {"bills-de": 1, "bills-en": 1, "other": 1, "bills-*": 2, "all sets": 3}
     assert re.findall(r"^(.+): (\d+) right", printed, re.MULTILINE) == [(name, str(size * reported)) for name, size in sizes.items()]
     assert re.search(r"^mean AUROC +50.0 \S+ +100.0", printed, re.MULTILINE)
+    assert len(re.findall(r"^F1, one threshold +66.7 \S+ +100.0", printed, re.MULTILINE)) == 2
     assert re.search(r"^spoiled rejected +0.0 \S+ +100.0", printed, re.MULTILINE)
     assert max(map(len, printed.splitlines())) <= 80
     (tmp_path / "bad.jsonl").write_text('{"id": "x"}')

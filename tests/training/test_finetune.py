@@ -11,7 +11,10 @@ import pytest
 
 from agentraft_ray._training.__main__ import main
 from agentraft_ray._training.finetune import _freeze, _load
+from agentraft_ray._training.train import training_documents
+from agentraft_ray.verifier import VLLMPairClassifier
 from agentraft_ray.verifier._pair_classifier import LocalPairClassifier
+from agentraft_ray.verifier.calibration import read_cases
 from agentraft_ray.verifier.vllm._settings import Scores
 
 pytestmark = pytest.mark.training
@@ -22,11 +25,13 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
     import torch
     import transformers
 
-    vocabulary = {word: at for at, word in enumerate("[PAD] [UNK] [CLS] Lamp Desk fine broken".split())}
+    vocabulary = {word: at for at, word in enumerate("[PAD] [UNK] [CLS] [SEP] Lamp Desk fine broken".split())}
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="[UNK]"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    words.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", "[CLS] $A $B", [("[CLS]", 2)])
-    transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="[UNK]", pad_token="[PAD]").save_pretrained(folder)
+    words.post_processor = tokenizers.processors.TemplateProcessing("[CLS] $A", "[CLS] $A [SEP] $B:1", [("[CLS]", 2), ("[SEP]", 3)])
+    special = {"unk_token": "[UNK]", "pad_token": "[PAD]", "sep_token": "[SEP]"}
+    inputs = ["input_ids", "token_type_ids", "attention_mask"]
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, model_input_names=inputs, **special).save_pretrained(folder)
     torch.manual_seed(0)
     size = {"vocab_size": len(vocabulary), "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2, "intermediate_size": 32}
     config = transformers.BertConfig(**size, initializer_range=0.2, id2label=dict(enumerate(labels)))
@@ -36,10 +41,10 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
 
 
 def write_outputs(path: Path, has_spans: bool) -> str:
-    """Write outputs that are wrong if they contain "broken". The sources have both words, so only a trained model can tell."""
+    """Write outputs that are wrong if they contain "broken". The sources have all words, so the lexical stage cannot tell."""
     with path.open("w") as file:
         for at in range(60):
-            row = {"sources": f"Item {at}: Lamp Desk fine broken", "output": "Lamp fine. Desk fine.", "label": "supported"}
+            row = {"sources": f"Item {at}: Lamp Desk Fine Broken", "output": "Lamp fine. Desk fine.", "label": "supported"}
             wrong = {"output": "Lamp fine. Desk broken.", "label": "unsupported", "spans": [[16, 22]] * has_spans}
             print(json.dumps(row | wrong if at % 2 else row), file=file)
     return str(path)
@@ -51,18 +56,20 @@ def test_model_learns_which_sentence_is_wrong(
 ) -> None:
     tiny_model(tmp_path / "base", labels)
     out = tmp_path / "model"
-    options = ["--model", str(tmp_path / "base"), "--epochs", "6", "--learning-rate", "0.005", "--out", str(out)]
-    assert main(["train", write_outputs(tmp_path / "outputs.jsonl", has_spans), *options]) == 0
+    options = ["--model", str(tmp_path / "base"), "--epochs", "12", "--learning-rate", "0.003", "--out", str(out)]
+    holdout = tmp_path / "holdout.jsonl"
+    assert main(["train", write_outputs(tmp_path / "outputs.jsonl", has_spans), "--save-holdout", str(holdout), *options]) == 0
     report = capsys.readouterr().out
     assert "of 12 documents" in report
     assert "with the model: AUROC 1.00" in report
-    assert len(json.loads((out / "training.json").read_text())["trained_on"]) == 48
+    assert len(training_documents(out)) == 48
+    assert len({case.group for case in read_cases(holdout)} - training_documents(out)) == 12
 
     classifier = LocalPairClassifier(out)
-    pairs = [("sources: Item 99: Lamp Desk fine broken", sentence) for sentence in ("Lamp fine.", "Desk broken.")]
+    pairs = [("sources: Item 99: Lamp Desk Fine Broken", sentence) for sentence in ("Lamp fine.", "Desk broken.")]
     scores = asyncio.run(classifier.classify(pairs, 600))
     assert isinstance(scores, Scores)
-    assert classifier.labels == ("supported", "unsupported")
+    assert classifier.labels == VLLMPairClassifier(out).labels == ("supported", "unsupported")
     assert [round(row[1]) for row in scores.probabilities] == [0, 1]
 
 
