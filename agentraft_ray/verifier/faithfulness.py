@@ -40,8 +40,9 @@ __all__ = ["FaithfulnessVerifier"]
 
 _MAX_QUOTED_CHARS = 200
 _MIN_PROBABILITY = 1e-4
-_NEUTRAL_WEIGHT = 0.5
-_MODEL_WEIGHT = 0.5
+_NEUTRAL_WEIGHT = 0.3  # inference models call many faithful paraphrases neutral
+_INFERENCE_WEIGHT = 0.7  # of the model's log odds: a confident contradiction must outweigh any overlap of words
+_FINE_TUNED_WEIGHT = 0.5
 _LABELS = {
     **dict.fromkeys(("supported", "entailment"), "supported"),
     **dict.fromkeys(("unsupported", "not_entailment"), "unsupported"),
@@ -195,8 +196,8 @@ def _log_odds(sentence: ScoredSentence, shares: Mapping[str, float] | None) -> f
     if shares is None:
         return sentence.log_odds
     if "neutral" in shares:
-        unsupported = shares["contradiction"] + _NEUTRAL_WEIGHT * shares["neutral"]
+        weight, unsupported = _INFERENCE_WEIGHT, shares["contradiction"] + _NEUTRAL_WEIGHT * shares["neutral"]
     else:
-        unsupported = shares["unsupported"] if "unsupported" in shares else 1 - shares["supported"]
+        weight, unsupported = _FINE_TUNED_WEIGHT, shares["unsupported"] if "unsupported" in shares else 1 - shares["supported"]
     unsupported = min(max(unsupported, _MIN_PROBABILITY), 1 - _MIN_PROBABILITY)
-    return (1 - _MODEL_WEIGHT) * sentence.log_odds + _MODEL_WEIGHT * math.log(unsupported / (1 - unsupported))
+    return (1 - weight) * sentence.log_odds + weight * math.log(unsupported / (1 - unsupported))

@@ -13,7 +13,7 @@ from agentraft_ray.verifier import FaithfulnessVerifier
 
 pytestmark = pytest.mark.training
 
-NLI_MODEL = "cross-encoder/nli-deberta-v3-xsmall"
+NLI_MODEL = "MoritzLaurer/DeBERTa-v3-base-mnli-fever-anli"
 SOURCES = {"mail": "Ann Field ordered 2 lamps and 5 chairs. The lamps are not in stock."}
 RIGHT = "Ann Field ordered 2 lamps. The lamps are not in stock."
 
