@@ -113,7 +113,7 @@ class _LoadedModel:
             model = transformers.AutoModelForSequenceClassification.from_pretrained(
                 location, dtype=torch.float32, use_safetensors=True, **options
             )
-        except (OSError, ValueError) as error:
+        except Exception as error:  # damaged files raise errors of many types
             raise VerifierUnavailable(f"The model {location} cannot be loaded: {error}") from error
         self.labels = tuple(str(label) for _, label in sorted(model.config.id2label.items()))
         self._device = "cuda" if torch.cuda.is_available() else "cpu"
