@@ -67,7 +67,7 @@ class FaithfulnessVerifier(ThresholdVerifier):
 
     The first stage needs no download. It finds added content, unknown values, and statements against true, false or null fields. It
     misses changes that reuse the words of the sources, such as a dropped "not" or two swapped names. With `model`, a second stage reads
-    the most suspect sentences with their evidence, and finds many of those.
+    the most suspect sentences with their evidence, and finds about half of those.
 
     The confidence ranks outputs and is not a probability. Its distribution depends on the step, so calibrate a threshold for each step.
 
