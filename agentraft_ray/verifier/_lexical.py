@@ -70,13 +70,13 @@ class Features(NamedTuple):
 # Printed by `python -m benchmarks.verifiers.fit_faithfulness`.
 WEIGHTS = Features(
     new_words=1.05,
-    new_pairs=2.24,
-    unrelated_pairs=1.02,
-    unknown_value=2.92,
-    doubted_value=1.14,
-    field_conflict=3.90,
+    new_pairs=2.26,
+    unrelated_pairs=1.00,
+    unknown_value=2.88,
+    doubted_value=1.29,
+    field_conflict=3.91,
     field_in_text=-1.18,
-    from_record=-1.49,
+    from_record=-1.50,
 )
 BIAS = -4.38
 
