@@ -15,6 +15,7 @@ import math
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from itertools import pairwise
 from typing import Any, ClassVar
 
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -32,7 +33,7 @@ PATTERNS = (
 
 _GROWTH_MAX = 2.5
 _SECONDS_MIN = 0.2  # what takes less is quick enough, and too short to be compared
-_PATTERN_CHARS = 10_000
+_PATTERN_LENGTHS = (1_250, 2_500, 5_000, 10_000, 20_000)
 _LARGEST_CHARS = 2**23  # of an output that a store takes
 _HELD_MAX_S = 1.0
 _DEPTH = 2_000
@@ -142,18 +143,18 @@ class VerifierConformance:
         return longest
 
     def _is_linear(self, pattern: str) -> bool:
-        """Whether it grows no faster in one of three tries; other programs may have disturbed one."""
+        """Return whether the time grows linearly in one of three tries, at the first length that takes long enough to measure."""
 
         def seconds(length: int) -> float:
             started = time.process_time()
             self.ask(pattern * (length // len(pattern)) + "x")
             return time.process_time() - started
 
-        for _ in range(3):
-            long_s = seconds(2 * _PATTERN_CHARS)
-            if long_s <= _SECONDS_MIN or long_s <= _GROWTH_MAX * seconds(_PATTERN_CHARS):
-                return True
-        return False
+        def is_linear() -> bool:
+            times = (seconds(length) for length in _PATTERN_LENGTHS)
+            return next((long_s <= _GROWTH_MAX * short_s for short_s, long_s in pairwise(times) if long_s > _SECONDS_MIN), True)
+
+        return any(is_linear() for _ in range(3))
 
     def test_every_verdict_names_who_decided_and_what_it_cost(self) -> None:
         for output in ("Paris has 2,100,000 people.", "", None):

@@ -96,8 +96,9 @@ class Arithmetic:
     def check_written(self, text: str, claims: Sequence[Claim]) -> None:
         """Evaluate the calculations that one text of the output writes out. `claims` are the values of that text."""
         at = {claim.mention.start: claim for claim in claims if not claim.mention.in_words}
+        has_equation, has_average = "=" in text, len(claims) > 1 and _AVERAGE.search(text) is not None
         for claim in claims:
-            if claim.support is not Support.FULL and _is_constant(claim.mention, text):
+            if claim.support is not Support.FULL and _is_constant(claim.mention, has_equation=has_equation, has_average=has_average):
                 claim.support, claim.is_label = Support.FULL, True
         if len(at) > 1:
             for calculation in calculations(text, (claim.mention for claim in at.values()))[:_MAX_CALCULATIONS]:
@@ -278,14 +279,14 @@ def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: b
     return not is_exact and (0 < value - written < step <= written / 10 or abs(value - written) <= value * _QUOTIENT_ERROR)
 
 
-def _is_constant(number: Mention, text: str) -> bool:
+def _is_constant(number: Mention, *, has_equation: bool, has_average: bool) -> bool:
     """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage or the 2 of an average."""
     if number.size > 1 or not number.units.isdisjoint(CURRENCIES):
         return False
     if number.written & _FACTORS:
-        is_days = 365 in number.written and "=" in text
+        is_days = 365 in number.written and has_equation
         return bool(is_days or _OPERATOR_BEFORE.search(number.before) or _OPERATOR_AFTER.match(number.after))
-    return bool(number.text in ("2", "3", "4", "5") and _DIVISION_BEFORE.search(number.before) and _AVERAGE.search(text))
+    return bool(number.text in ("2", "3", "4", "5") and _DIVISION_BEFORE.search(number.before) and has_average)
 
 
 def _is_structural(number: Mention, expression: Operation) -> bool:

@@ -172,15 +172,24 @@ class Sources:
         year, month, number = day
         if any(day in index.days for index in self.indexes):
             return Support.FULL
-        yearless = {other for index in self.indexes for stated, *rest in index.stated_days if stated is None for other in [tuple(rest)]}
-        if year is not None and any(month == other and number in (None, stated) for other, stated in yearless):
+        if year is not None and (month, number) in self._yearless_days:
             return Support.FULL if self._has_value(Decimal(year)) else Support.DOUBTFUL
-        if year is None and any(month == other for index in self.indexes for _, other, _ in index.days):
+        if year is None and month in self._months:
             ordinals = (f"{number}{ending}" for ending in ("st", "nd", "rd", "th"))  # "on the 14th", in notes of October
             if any(map(self.has_word, ordinals)):
                 return Support.FULL
         is_offset = any(month == other.month and number == other.day and year in (None, other.year) for other in self._offset_days)
         return Support.FULL if is_offset else Support.NONE
+
+    @cached_property
+    def _yearless_days(self) -> set[tuple[int | None, int | None]]:
+        """The month and day, and the month alone, of each date that is stated without a year."""
+        days = (day for index in self.indexes for day in index.stated_days)
+        return {(month, number) for year, month, day in days if year is None for number in (day, None)}
+
+    @cached_property
+    def _months(self) -> set[int | None]:
+        return {month for index in self.indexes for _, month, _ in index.stated_days}
 
     def _has_era(self, claim: Mention) -> bool:
         """Return whether the claim is a decade or a century in which a stated year lies."""
@@ -230,9 +239,15 @@ class Sources:
         hours, rests = ([one.units for _, one in self._exactly(Decimal(value))] for value in (hour, rest))
         if any(not units - ANY_UNIT or "duration-hour" in units for units in hours) and (not rest or {"duration-minute"} in rests):
             return True
+        return minute in self._offset_minutes
+
+    @cached_property
+    def _offset_minutes(self) -> set[int]:
+        """The times that are a stated duration before or after a stated time."""
         offsets = self._durations(_MINUTES)
-        is_specific = len(self._minutes) * len(offsets) <= _MAX_MOMENTS
-        return is_specific and any(abs(minute - other) in offsets for other in self._minutes)
+        if len(self._minutes) * len(offsets) > _MAX_MOMENTS:
+            return set()
+        return {minute + sign * offset for minute in self._minutes for offset in offsets for sign in (1, -1)}
 
     def _exactly(self, value: Decimal) -> Iterator[tuple[Decimal, Mention]]:
         return (pair for index in self.indexes for pair in index.between(value, value))

@@ -6,6 +6,7 @@ import datetime as dt
 import json
 import time
 from decimal import Decimal
+from unittest import mock
 
 import attrs
 import pytest
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput
+from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput, _arithmetic
 from agentraft_ray.verifier._mentions import mentions
 
 SOURCE = (
@@ -350,3 +351,11 @@ def test_numbers_beyond_all_bounds_do_not_stop_the_verdict(amount: str, verifier
     for output, source in ((amount, "The way is 5 km long."), ("The way is 7 km long.", amount)):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)])
         assert asyncio.run(verifier.verify(request)).kind in {VerdictKind.REJECT, VerdictKind.PASS}
+
+
+async def test_text_is_not_searched_again_for_each_divisor(monkeypatch):
+    pattern = mock.Mock(wraps=_arithmetic._AVERAGE)
+    monkeypatch.setattr(_arithmetic, "_AVERAGE", pattern)
+    output = "amount / 2 " * 100
+    await judge(output, "no numbers")
+    assert pattern.search.call_args_list.count(mock.call(output)) == 1
