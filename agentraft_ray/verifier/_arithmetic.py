@@ -8,16 +8,19 @@ of the neighbouring values.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from decimal import ROUND_HALF_UP, Decimal
-from itertools import accumulate, combinations, groupby, islice, permutations, product
+from heapq import nlargest
+from itertools import accumulate, combinations, groupby, islice, pairwise, permutations, product
+from operator import sub
 from typing import NamedTuple
 
 from agentraft_ray.verifier._expressions import Calculation, Node, Operation, calculations, evaluate, operands_of, parts_of
+from agentraft_ray.verifier._index import Row
 from agentraft_ray.verifier._mentions import ANY_UNIT, Mention
 from agentraft_ray.verifier._sources import Sources, last_digit, rounded_from
-from agentraft_ray.verifier._support import Support, is_decrease, is_rule_of_thumb
+from agentraft_ray.verifier._support import Support, is_decrease, is_rule_of_thumb, stems_of, subject_of
 from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, POINTS, conversions
 
 __all__ = ["Arithmetic", "Claim"]
@@ -30,6 +33,9 @@ _MAX_SHOWN = 40  # operands from the output, the nearest ones
 _NEAREST = (3, 8)  # tried first, because a guess with fewer operands is more specific
 _MAX_GIVEN = 2_000  # operands from the sources
 _MAX_TERMS = 12  # of which any three may be added
+_MAX_ROWS = 80  # of which any two may be combined
+_MAX_COLUMNS = 3
+_MAX_TABLE_GUESSES = 12
 _MAX_COUNT = 366
 _MIN_ROUNDED_STEPS = 10  # too many results round to a number with a single digit, so that must be exact
 _NEIGHBOURS = 20  # on each side
@@ -39,9 +45,11 @@ _ONE = Decimal(1)
 _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
 _FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, "365.25")))  # which need no source
-_OPERATOR_BEFORE = re.compile(r"(?:[*\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE)
+_OPERATOR_BEFORE = re.compile(
+    r"(?:[^\s*] \*|[\d)%]\*|[\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE
+)
 _DIVISION_BEFORE = re.compile(r"(?:[/÷]|\u2215\{|divid\w+[^.\n\d]{0,40} by) ?\Z")
-_OPERATOR_AFTER = re.compile(r" ?(?:[*\u00d7/÷·](?!\*)|x )")
+_OPERATOR_AFTER = re.compile(r" [*/](?!\*)|[*/](?=[\d($])| ?(?:[\u00d7÷·]|x )")  # not Markdown, and not the rate of "100/day"
 _CHOICES: list[Callable[[frozenset[Decimal]], Decimal]] = [
     max,
     lambda values: max(values, key=lambda value: (abs(value), -value)),
@@ -106,6 +114,27 @@ class Arithmetic:
 
     def check_others(self) -> None:
         """Support the claims that repeat a computed value, or for which a specific calculation can be guessed."""
+        self._explain_all()
+        shows_work = sum(_is_operand(claim) for claim in self._claims) > 1
+        pending = [claim for claim in self._claims if not claim.support and not claim.is_miscalculated and _may_be_result(claim.mention)]
+        for claim in pending if len(pending) <= _MAX_TABLE_GUESSES else ():
+            if self._may_follow_from_table(claim, 0 if shows_work else _MAX_SHOWN_COINCIDENCE):
+                claim.support = Support.DOUBTFUL  # a table has too many pairs of cells for a match to be proof
+        if any(claim.support for claim in pending):
+            self._explain_all()
+
+    def _may_follow_from_table(self, claim: Claim, max_coincidence: float) -> bool:
+        """Return whether two cells give a number. The rows that its sentence names are tried first, because that is more specific."""
+        rows = [row for index in self._sources.indexes for row in index.rows]
+        subject = subject_of(claim.mention)
+        named = [row for row in rows if subject & stems_of(row.label)]
+        scales = self._sources.scales or {_ONE, claim.mention.size}
+        return any(
+            0 < len(some) <= _MAX_ROWS and _is_among(amount, _table_results(amount, some, rows, scales), max_coincidence)
+            for some, amount in product((named, rows), self._amounts(claim, has_sizes=True))
+        )
+
+    def _explain_all(self) -> None:
         pending = [claim for claim in self._claims if claim.support is not Support.FULL and not claim.is_miscalculated]
         while 0 < len(pending) <= _MAX_UNSUPPORTED:
             left = [claim for claim in pending if not self._explain(claim)]
@@ -124,6 +153,8 @@ class Arithmetic:
             if support and is_grounded and _has_unit_of(result, expression):
                 claim.support, claim.unrounded = max(claim.support, support), unrounded
                 self._derive(claim)
+            elif not support and calculation.is_aside and claim.support:
+                claim.support = Support.DOUBTFUL
             elif not support and calculation.is_certain:
                 claim.support, claim.is_miscalculated = Support.NONE, True
         if is_grounded:
@@ -281,7 +312,7 @@ def _rounds_to(value: Decimal, written: Decimal, number: Mention, *, is_exact: b
 
 def _is_constant(number: Mention, *, has_equation: bool, has_average: bool) -> bool:
     """Return whether a number is a well-known factor of a formula, such as the 100 of a percentage or the 2 of an average."""
-    if number.size > 1 or not number.units.isdisjoint(CURRENCIES):
+    if number.size > 1 or not all(unit in (PERCENT, *ANY_UNIT) or unit.startswith("duration") for unit in number.units):
         return False
     if number.written & _FACTORS:
         is_days = 365 in number.written and has_equation
@@ -297,7 +328,11 @@ def _is_structural(number: Mention, expression: Operation) -> bool:
         if isinstance(part, Operation) and part.left is not None and number in operands_of(part.right):
             if part.operator == "^" and max(number.written) <= _MAX_TERMS:
                 return True
-            if part.operator == "/" and part.right == number and len(operands_of(part.left)) in number.written:
+            if (
+                part.operator == "/"
+                and part.right == number
+                and any(len(operands_of(one)) in number.written for one in parts_of(part.left))
+            ):
                 return True
     return False
 
@@ -351,6 +386,39 @@ def _changes(claim: _Amount, shown: list[_Amount], sources: Sources) -> Iterator
                     yield change
 
 
+def _is_operand(claim: Claim) -> bool:
+    number = claim.mention
+    return bool(claim.support and not claim.is_label and _may_be_result(number) and number.units.isdisjoint(_SHARES))
+
+
+def _may_be_result(number: Mention) -> bool:
+    """Return whether a number is a share, an amount of money or a ratio, and not a count, a year or an id."""
+    units = number.units - ANY_UNIT
+    if units or number.size > 1:
+        return bool(number.written) and units <= {PERCENT, *CURRENCIES}
+    return any(last_digit(value) < 1 for value in number.written) or (bool(number.written) and "," in number.text)
+
+
+def _table_results(claim: _Amount, some: list[Row], rows: list[Row], scales: Set[Decimal]) -> Iterator[Decimal]:
+    """Yield the changes within some rows of a table, and the results of two cells in one column."""
+    changes = [pair for row in some for pair in pairwise(row.cells[:_MAX_COLUMNS])]
+    totals = nlargest(2, rows, key=lambda row: row.cells[0])  # such as revenue and total assets
+    pairs = product(some, totals[:1] if some is rows else [*some, *totals])
+    if PERCENT in claim.units:
+        yield from (100 * abs(one - other) / base for one, other in changes for base in (one, other))
+        yield from (100 * one / other for one, other in _columns(pairs))
+    elif not claim.units and claim.value < _MAX_COUNT:
+        yield from (one / other for one, other in _columns(pairs))
+    else:
+        for (one, other), scale in product(_columns(combinations(some, 2)), scales):
+            yield from ((one + other) * scale, abs(one - other) * scale)
+        yield from (abs(one - other) * scale for (one, other), scale in product(changes, scales))
+
+
+def _columns(pairs: Iterable[tuple[Row, Row]]) -> Iterator[tuple[Decimal, Decimal]]:
+    return (cells for one, other in pairs if one is not other for cells in zip(one.cells[:_MAX_COLUMNS], other.cells, strict=False))
+
+
 def _results(claim: _Amount, shown: list[_Amount], *, is_average: bool) -> Iterator[Decimal]:
     """Yield the results, in the unit of `claim`, of one calculation on the amounts that the output shows."""
     terms = [one.value for one in shown if one.units & claim.units or (POINTS in claim.units and PERCENT in one.units)]
@@ -385,6 +453,7 @@ def _sums(terms: list[Decimal]) -> Iterator[Decimal]:
     yield from (result for one, other in combinations(terms, 2) for result in (one + other, abs(one - other)))
     yield from (total for start in range(len(terms)) for total in list(accumulate(terms[start:]))[2:])
     if len(terms) <= _MAX_TERMS:
+        yield from (rest for start in range(len(terms)) for rest in list(accumulate(terms[start:], sub))[2:] if rest > 0)
         yield from (sum(three, Decimal(0)) for three in combinations(terms, 3))
 
 

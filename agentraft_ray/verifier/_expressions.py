@@ -57,11 +57,13 @@ class Calculation(NamedTuple):
     Attributes:
         results: The numbers that the text says it equals.
         is_certain: Whether a different result is an error, and cannot come from reading the expression wrongly.
+        is_aside: The expression is in parentheses after its result, as in "75 (120 - 45)", and so may also mean something else.
     """
 
     expression: Operation
     results: list[Mention]
     is_certain: bool
+    is_aside: bool = False
 
 
 class _Token(NamedTuple):
@@ -125,7 +127,7 @@ def calculations(text: str, numbers: Iterable[Mention]) -> list[Calculation]:
         for position, side in enumerate(sides):
             current = _read_side(side, current, found, follows_equals=position > 0)
         if len(sides) == 1:
-            found[count:] = [one for one in found[count:] if _is_spelled_out(one.expression)]
+            found[count:] = [_with_result_before(one, label) for one in found[count:] if _is_spelled_out(one.expression)]
         else:
             pending = (label or (pending[0] if pending else []), current) if current else None
             _add_leading_result(label, sides[1], current)
@@ -138,6 +140,21 @@ def _is_spelled_out(expression: Operation) -> bool:
     numbers = operands_of(expression)
     is_spaced = any(number.before.endswith((" / ", "\u2215{", " by ", " minus ", "(")) and "/" not in number.text for number in numbers)
     return is_spaced or not {"+", "*"}.isdisjoint(operators)
+
+
+def _with_result_before(calculation: Calculation, tokens: list[_Token]) -> Calculation:
+    """Take the 75 of "75 (120 - 45)" as the result, unless the parentheses hold a range or measure something else."""
+    numbers = operands_of(calculation.expression)
+    first, last = numbers[0], numbers[-1]
+    before = [token for token in tokens[:_MAX_TOKENS] if token.number and token.number.start < first.start]
+    result = before[-1].number if before else None
+    if result is None or result.is_year or not last.after.startswith(")") or not last.before.endswith(" "):
+        return calculation
+    units = {unit for number in numbers for unit in number.units - ANY_UNIT}
+    is_adjacent = re.fullmatch(r"\** \(+", result.after[: first.start - result.start - len(result.text)]) is not None
+    is_range = calculation.expression.operator == "-" and len(numbers) == 2 and max(first.values) < max(last.values)
+    is_alike = not units or not result.units.isdisjoint((*units, PERCENT))
+    return calculation._replace(results=[result], is_aside=True) if is_adjacent and is_alike and not is_range else calculation
 
 
 def _add_leading_result(left: list[_Token], right: list[_Token], calculation: Calculation | None) -> None:

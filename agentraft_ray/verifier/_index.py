@@ -11,14 +11,14 @@ from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from functools import cached_property
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._identity import digest
 from agentraft_ray.verifier._content import leaves, normalised, pieces, structured
 from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, declared_scales, exact, is_halved, mentions, readable
 from agentraft_ray.verifier._vocabulary import PERCENT, vocabulary
 
-__all__ = ["SHARE", "Index", "indexes_of", "is_number", "number_in_data", "words_of"]
+__all__ = ["SHARE", "Index", "Row", "indexes_of", "is_number", "number_in_data", "words_of"]
 
 SHARE = frozenset(("share",))
 """The unit of a fraction of one."""
@@ -27,6 +27,7 @@ _MAX_CACHED_CHARS = 2_000_000
 _ENTRY_CHARS = 500  # the fixed cost of an index
 _OWN_INDEX_CHARS = 1_000  # a longer text has its own index, which is reused when the data around it changes
 _MAX_NEAR = 64
+_MAX_LABEL_CHARS = 120
 _MIN_PHONE_DIGITS = 7
 
 # Words that state an amount without a number.
@@ -81,6 +82,13 @@ def number_in_data(place: str, leaf: int | float | Decimal) -> Mention:
     units = known.get(suffix[1]) or known.get(suffix[1].upper(), frozenset()) if suffix else frozenset()
     units = frozenset(unit for unit in units if unit.isupper() or unit.startswith(_KEY_UNIT_KINDS)) or ANY_UNIT
     return Mention("", 0, frozenset((exact(leaf),)), units=units, context=place, span=(len(place), len(place)))
+
+
+class Row(NamedTuple):
+    """A row of a table: its label in lower case, and the absolute values of its cells."""
+
+    label: str
+    cells: list[Decimal]
 
 
 class Index:
@@ -168,6 +176,20 @@ class Index:
             found.setdefault(first, set()).add(second)
             found.setdefault(second, set()).add(first)
         return found
+
+    @cached_property
+    def rows(self) -> list[Row]:
+        """The runs of two or more amounts without words between them, which are the rows of a table however it was flattened."""
+        rows: list[Row] = []
+        context, end = "", 0
+        for one in (one for one in self.mentions if one.text and not one.in_words):
+            gap = one.context[end if one.context is context else 0 : one.span[0]]
+            context, end = one.context, one.span[1]
+            if lines := [line for line in gap[-_MAX_LABEL_CHARS:].splitlines() if any(map(str.isalpha, line))]:
+                rows.append(Row(lines[-1].lower(), []))
+            if rows and any(one.written) and not one.is_year and PERCENT not in one.units:
+                rows[-1].cells.append(max(map(abs, one.values)))
+        return [row for row in rows if len(row.cells) > 1]
 
     @cached_property
     def written(self) -> frozenset[Decimal]:

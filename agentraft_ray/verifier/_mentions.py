@@ -250,6 +250,8 @@ def decimal_mark_of(text: str) -> str:
 
 _ERAS = {"令和": 2018, "平成": 1988, "昭和": 1925}
 _ERA_YEAR = re.compile(rf"({'|'.join(_ERAS)})(\d\d?|元)(?=年)")
+_DASH_AS_MINUS = re.compile(r"(?:(?<=[^\W\d]{2} )|(?<=[:=(] )|(?<=\())(?<![ap]m )\u2013(?=[$€£]?\d)")  # not the dash of a range
+_THOUSANDS_AND_HUNDREDS = re.compile(r"(?<![\d,.])(\d)千(\d)百(?=[万億亿兆])")  # the size word after them multiplies both
 _ENTITY = re.compile(r"&(?:[a-z]{2,8}|#\d{3,5}|#39);")
 _LATEX = re.compile(r"\\(?:[dt]?frac|times|text|approx|div|cdot|left|[$%(\[])")
 _LATEX_REWRITES = [
@@ -270,9 +272,11 @@ _LATEX_REWRITES = [
 
 
 def readable(text: str) -> str:
-    """Return `text` with the same lines, but with LaTeX, HTML entities and Japanese era years replaced by plain notation."""
+    """Return `text` with the same lines, but with LaTeX, HTML entities, minus signs and Japanese years and amounts in plain notation."""
     text = composed(_ENTITY.sub(lambda found: html.unescape(found[0]), text))
     if not text.isascii():
+        text = _DASH_AS_MINUS.sub("\u2212", text)
+        text = _THOUSANDS_AND_HUNDREDS.sub(r"\1\g<2>00", text)
         text = _ERA_YEAR.sub(lambda found: str(_ERAS[found[1]] + int(found[2].replace("元", "1"))), text)
     for pattern, replacement in _LATEX_REWRITES if _LATEX.search(text) else ():
         text = pattern.sub(replacement, text)

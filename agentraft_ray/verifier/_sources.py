@@ -30,6 +30,8 @@ _BOUND_SHARE = Decimal("0.25")  # the same above "more than"
 _CONVERTED_SHARE = Decimal("0.02")
 _LABELLED_SHARE = Decimal("0.01")  # of a converted value, where only a key or a label says what is measured
 _HALF, _ONE = Decimal("0.5"), Decimal(1)
+_USUAL_SCALES = (1_000, 1_000_000)
+_MAX_TABLE_YEARS = 5
 _MIN_PHONE_DIGITS = 7
 _MIN_CODE_CHARS = 4
 _MAX_COUNTRY_DIGITS = 3
@@ -87,6 +89,8 @@ class Sources:
             yield from self._amount_supports(claim, written, scales)
             if self._has_converted(claim, written) or self._has_duration(claim, written * claim.size):
                 yield Support.FULL
+            if "duration-year" in claim.units and self._has_successive_years(written):
+                yield Support.DOUBTFUL
 
     def _amount_supports(self, claim: Mention, written: Decimal, scales: frozenset[Decimal]) -> Iterator[Support]:
         low, high = (bound * claim.size for bound in rounded_from(claim, written))
@@ -100,7 +104,10 @@ class Sources:
             for scale in scales | self.scales if half else scales:
                 yield from self._number_supports(claim, min(low, written - half) * scale, max(high, written + half) * scale)
         else:  # an excerpt of a table may lack the header that declares its scale
-            cells = (one for index in self.indexes if not index.scales for sign in (1, -1) for one in index.amounts.get(sign * written, ()))
+            is_specific = len(written.normalize().as_tuple().digits) > 1
+            ranges = [(written, written), *((low / scale, high / scale) for scale in _USUAL_SCALES if is_specific and not self.scales)]
+            ranges += [(-last, -first) for first, last in ranges]
+            cells = (one for index in self.indexes if not index.scales for bounds in ranges for _, one in index.between(*bounds))
             yield from (min(Support.DOUBTFUL, unit_support(claim, one)) for one in cells if one.size == 1 and is_cell(one))
 
     def _number_supports(self, claim: Mention, low: Decimal, high: Decimal) -> Iterator[Support]:
@@ -200,6 +207,14 @@ class Sources:
         else:
             return False
         return any(next(index.between(Decimal(first), Decimal(first + length - 1)), None) for index in self.indexes)
+
+    def _has_successive_years(self, count: Decimal) -> bool:
+        """Return whether a table may have a column for each of `count` years, as for a "3-year average"."""
+        return count in range(2, _MAX_TABLE_YEARS + 1) and any(self._years.issuperset(range(one, one + int(count))) for one in self._years)
+
+    @cached_property
+    def _years(self) -> set[int]:
+        return {int(one.text) for index in self.indexes for one in index.mentions if one.is_year and is_cell(one)}
 
     def _durations(self, factors: dict[str, int]) -> set[int]:
         found = (

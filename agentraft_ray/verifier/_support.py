@@ -7,9 +7,9 @@ from enum import IntEnum
 from itertools import takewhile
 
 from agentraft_ray.verifier._mentions import ANY_UNIT, COMMON_WORDS, Mention
-from agentraft_ray.verifier._vocabulary import PERCENT, folded, vocabulary
+from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, folded, vocabulary
 
-__all__ = ["Support", "is_cell", "is_decrease", "is_rule_of_thumb", "sign_support", "unit_support"]
+__all__ = ["Support", "is_cell", "is_decrease", "is_rule_of_thumb", "sign_support", "stems_of", "subject_of", "unit_support"]
 
 
 class Support(IntEnum):
@@ -27,7 +27,8 @@ _FUNCTION_WORDS = COMMON_WORDS.keys() | set(
     "de del en la le un una se al con que à ou o e u et qui sont était contre entre sobre oder bei nach aus zu statt".split()
 )
 _WORDS_AFTER = re.compile(r"[ -]?((?:[A-Za-z\u00b5\u00c0-\u024f\u0370-\u04ff]{1,24}(?:/\w{1,8})?[ -]?){1,3})")
-_PER = re.compile(r"(?:/| per | pro | par | por )([^\W\d_]{1,12})")
+_PER = re.compile(r"(?: ?/ ?| (?:per|pro|par|por|an?|each|every) )([^\W\d_]{1,12})\b(?! (?:ago|earlier|later|before|after))| (\w{3,8}ly)\b")
+_PERIODS = {"hourly": "hour", "daily": "day", "weekly": "week", "monthly": "month", "yearly": "year", "annually": "year"}
 _DECREASE = re.compile(
     r"(?<![^\W_])(?:los[st]|deficit|negativ|minus|below|decreas|declin|drop|f[ae]ll|down|reduc|lower|less|shr[aiu]nk|contract|cut|"
     r"refund|credit|debit|back|sav(?:e|ing)|discount|cheaper|differen|ow(?:e|ing)|overdr|short|outflow|used|spen[dt]|pa(?:id|y)|cost|"
@@ -60,6 +61,16 @@ def is_rule_of_thumb(number: Mention) -> bool:
     return is_round and number.units <= {PERCENT} and _BENCHMARK.search(_sentence(number)) is not None
 
 
+def subject_of(number: Mention) -> set[str]:
+    """Return the stems of the content words in the sentence around a number."""
+    return stems_of(_sentence(number))
+
+
+def stems_of(text: str) -> set[str]:
+    """Return rough stems of the content words in a text, which are equal for "tax" and "Taxes"."""
+    return {word[:5].rstrip("es") for word in re.findall(r"[^\W\d_]{3,}", text.lower()) if word not in _FUNCTION_WORDS}
+
+
 def sign_support(claim: Mention, stated: Mention, *, is_negative: bool) -> Support:
     """Return the support for a claim, negative or not, from a number with the opposite sign."""
     if is_decrease(stated if is_negative else claim):
@@ -75,8 +86,7 @@ def unit_support(claim: Mention, stated: Mention) -> Support:
     """Return the support for a claim from an equal number. A number without a unit or noun agrees with any unit."""
     units, stated_units = claim.units - ANY_UNIT, stated.units - ANY_UNIT
     if units and stated_units:
-        rate, stated_rate = _denominator(claim), _denominator(stated)
-        return Support.FULL if units & stated_units and (rate & stated_rate or not rate or not stated_rate) else Support.NONE
+        return _rate_support(claim, stated) if units & stated_units else Support.NONE
     if units or stated_units:
         return _known_with_unknown(*((claim, stated) if units else (stated, claim)))
     words, others = _words_after(claim), _words_after(stated)
@@ -88,6 +98,15 @@ def unit_support(claim: Mention, stated: Mention) -> Support:
         if _is_symbol(short[0]) and len(short) == 1:
             return Support.FULL if _abbreviates(short[0], long.lstrip(" -")[:30]) else Support.DOUBTFUL
     return Support.FULL  # two nouns may be synonyms
+
+
+def _rate_support(claim: Mention, stated: Mention) -> Support:
+    """Compare what two amounts are per. A period is often implied, but "5 mg" is not "5 mg/kg"."""
+    rate, stated_rate = _denominator(claim), _denominator(stated)
+    if rate and stated_rate:
+        return Support.FULL if rate & stated_rate else Support.NONE
+    is_dropped = bool(stated_rate) and claim.units.isdisjoint(CURRENCIES) and not any(unit.startswith("duration") for unit in stated_rate)
+    return Support.DOUBTFUL if is_dropped else Support.FULL
 
 
 def _known_with_unknown(known: Mention, other: Mention) -> Support:
@@ -111,8 +130,8 @@ def _words_after(number: Mention) -> list[str]:
 
 
 def _is_symbol(word: str) -> bool:
-    """Return whether a word is spelled like the symbol of a unit: "IU", "mEq", "mmol/l", "rpm"."""
-    if "/" in word or word.isupper():
+    """Return whether a word is spelled like the symbol of a unit: "IU", "mEq", "mmol/l", "rpm", "Ah"."""
+    if "/" in word or word.isupper() or (len(word) == 2 and word.istitle()):
         return len(word.partition("/")[0]) <= 4
     has_no_syllable = word.isascii() and re.match(r"[^aeiouy]+\Z|([^aeiouyl])\1|[kmnu](?:mol|cal|eq)", word.lower()) is not None
     return len(word) <= 6 and (has_no_syllable or word[1:] != word[1:].lower() or word[0] in "\u00b5\u03bc")
@@ -128,7 +147,7 @@ def _stem(word: str) -> str:
 
 def _denominator(number: Mention) -> frozenset[str]:
     found = _PER.match(number.after)
-    return vocabulary().units.get(folded(found[1]), frozenset()) if found else frozenset()
+    return vocabulary().units.get(folded(found[1] or _PERIODS.get(found[2], "")), frozenset()) if found else frozenset()
 
 
 def _sentence(number: Mention) -> str:

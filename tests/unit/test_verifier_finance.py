@@ -137,3 +137,32 @@ async def test_operands_need_a_source(answer: str) -> None:
 )
 async def test_formula_in_words_is_not_evaluated(answer: str) -> None:
     assert (await verdict_on(answer)).passed
+
+
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        ("The operating margin is {}%.", "22.0", "27.3"),
+        ("Net sales grew by {}%.", "3.5", "7.9"),
+        ("The effective tax rate was {}% of operating income.", "22.7", "29.4"),
+        ("The current ratio is {}.", "1.89", "1.43"),
+        ("Free cash flow was ${} million.", "4,862", "4,682"),
+        ("This is a {}-year average.", "2", "5"),
+    ],
+)
+async def test_result_from_cells_that_are_not_shown_is_doubted(answer: str, right: str, wrong: str) -> None:
+    assert (await verdict_on(answer.format(right))).kind is VerdictKind.ABSTAIN
+    assert (await verdict_on(answer.format(wrong))).kind is VerdictKind.REJECT
+
+
+@pytest.mark.parametrize(
+    ("answer", "right", "wrong"),
+    [
+        ("Gross profit was ${} million ($32,765 million - $16,682 million).", "16,083", "32,765"),
+        ("Net sales: $32,765M\nLess cost of sales: $16,682M\nLess SG&A: $7,602M\nResult: ${}M", "8,481", "8,841"),
+        ("DPO = 365 * (2,266 + 1,945) / 2 / 16,682 = {}", "46.07", "49.07"),
+    ],
+)
+async def test_other_layouts_of_a_calculation(answer: str, right: str, wrong: str) -> None:
+    assert (await verdict_on(answer.format(right))).passed
+    assert not (await verdict_on(answer.format(wrong))).passed

@@ -151,3 +151,33 @@ async def test_changed_data_is_indexed_again() -> None:
     assert await kind_of(source, "It costs 40.") is VerdictKind.PASS
     source["price"] = 50
     assert await kind_of(source, "It costs 40.") is VerdictKind.REJECT
+
+
+@pytest.mark.parametrize("output", ["Give 100 mg/day.", "It has **100** rooms.", "Facts:\n* 12 rooms", "It sells 60/day.", "*24* rooms"])
+async def test_rate_or_markdown_does_not_make_a_number_a_constant(output: str) -> None:
+    assert await kind_of("The hotel is small.", output) is VerdictKind.REJECT
+
+
+@pytest.mark.parametrize(
+    ("source", "right", "wrong"),
+    [
+        ("Rent is $900 a month.", "Rent is $900 monthly.", "Rent is $900 per year."),
+        ("Rent is $900 per month.", "It was $900 a year ago.", "Rent is $900 a week."),
+        ("The dose is 5 mg/kg.", "Give 5 mg per kg.", "Give 5 mg."),
+        ("The battery has 3000 mAh.", "It has 3,000 mAh.", "It has 3000 Ah."),
+        ("Store at \u201318 °C.", "Store at -18 °C.", "Store at 18 °C."),
+        ("दूरी 40 किलोमीटर है।", "दूरी 40 km है।", "दूरी 40 मील है।"),
+        ("売上は3千5百万円。", "Sales were 35 million yen.", "Sales were 5 million yen."),
+        ("Add 2 gm.", "Add 2 g.", "Add 2 mg."),
+        ("It costs $50, from $40 to $60.", "It costs $50 ($40 - $60).", "It costs $50 ($60 - $40)."),
+    ],
+)
+async def test_rates_signs_and_spellings(source: str, right: str, wrong: str) -> None:
+    assert await kind_of(source, right) is VerdictKind.PASS
+    assert await kind_of(source, wrong) is not VerdictKind.PASS
+
+
+async def test_rounded_cell_of_a_table_without_a_scale_is_doubted() -> None:
+    table = "Revenue\n4,795,511\n4,147,065"
+    assert await kind_of(table, "Revenue was $4.8 billion.") is VerdictKind.ABSTAIN
+    assert await kind_of(table, "Revenue was $5.8 billion.") is VerdictKind.REJECT
