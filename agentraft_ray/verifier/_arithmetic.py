@@ -118,8 +118,9 @@ class Arithmetic:
         shows_work = sum(_is_operand(claim) for claim in self._claims) > 1
         pending = [claim for claim in self._claims if not claim.support and not claim.is_miscalculated and _may_be_result(claim.mention)]
         for claim in pending if len(pending) <= _MAX_TABLE_GUESSES else ():
-            if self._may_follow_from_table(claim, 0 if shows_work else _MAX_SHOWN_COINCIDENCE):
-                claim.support = Support.DOUBTFUL  # a table has too many pairs of cells for a match to be proof
+            limit = 0 if shows_work else _MAX_SHOWN_COINCIDENCE
+            if self._may_follow_from_table(claim, limit) or (not shows_work and self._may_follow_from_few(claim)):
+                claim.support = Support.DOUBTFUL  # a match with operands that the output does not show is no proof
         if any(claim.support for claim in pending):
             self._explain_all()
 
@@ -132,6 +133,15 @@ class Arithmetic:
         return any(
             0 < len(some) <= _MAX_ROWS and _is_among(amount, _table_results(amount, some, rows, scales), max_coincidence)
             for some, amount in product((named, rows), self._amounts(claim, has_sizes=True))
+        )
+
+    def _may_follow_from_few(self, claim: Claim) -> bool:
+        """Return whether the sources have only a few numbers, and one calculation on them gives the claim."""
+        numbers = (one for index in self._sources.indexes for one in index.mentions if one.written and not one.is_year)
+        few = list(islice(numbers, _MAX_TERMS + 1))
+        given = [amount for position, one in enumerate(few) for amount in _amounts(one, position, has_sizes=True)]
+        return len(few) <= _MAX_TERMS and any(
+            _is_among(one, _results(one, given, is_average=False), _MAX_GIVEN_COINCIDENCE) for one in self._amounts(claim, has_sizes=True)
         )
 
     def _explain_all(self) -> None:
@@ -256,10 +266,13 @@ class Arithmetic:
         return False
 
     def _amounts(self, claim: Claim, *, has_sizes: bool) -> Iterator[_Amount]:
-        number = claim.mention
-        size = number.size if has_sizes else _ONE
-        for written in {abs(value) for value in number.written if value.is_finite() and value and not number.text.count("/")}:
-            yield _Amount(written * size, number.units - ANY_UNIT, last_digit(written) * size, self._positions[claim], number.is_rough)
+        return _amounts(claim.mention, self._positions[claim], has_sizes=has_sizes)
+
+
+def _amounts(number: Mention, position: int, *, has_sizes: bool) -> Iterator[_Amount]:
+    size = number.size if has_sizes else _ONE
+    for written in {abs(value) for value in number.written if value.is_finite() and value and not number.text.count("/")}:
+        yield _Amount(written * size, number.units - ANY_UNIT, last_digit(written) * size, position, number.is_rough)
 
 
 class _Reading(NamedTuple):

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._identity import digest
 from agentraft_ray.verifier._content import leaves, normalised, pieces, structured
 from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, declared_scales, exact, is_halved, mentions, readable
+from agentraft_ray.verifier._support import counted_by
 from agentraft_ray.verifier._vocabulary import PERCENT, vocabulary
 
 __all__ = ["SHARE", "Index", "Row", "indexes_of", "is_number", "number_in_data", "words_of"]
@@ -176,6 +177,11 @@ class Index:
             found.setdefault(first, set()).add(second)
             found.setdefault(second, set()).add(first)
         return found
+
+    @cached_property
+    def counted(self) -> frozenset[str]:
+        """The stems of the nouns that follow a number other than one."""
+        return frozenset(counted_by(one) for one in self.mentions if one.written - {1} and not one.units) - {""}
 
     @cached_property
     def rows(self) -> list[Row]:

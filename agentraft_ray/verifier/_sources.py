@@ -13,7 +13,7 @@ from typing import Any
 from agentraft_ray.verifier._content import normalised
 from agentraft_ray.verifier._index import SHARE, Index, indexes_of, words_of
 from agentraft_ray.verifier._mentions import ANY_UNIT, Day, Mention, decimal_mark_of, exact
-from agentraft_ray.verifier._support import Support, is_cell, sign_support, unit_support
+from agentraft_ray.verifier._support import Support, counted_by, is_cell, sign_support, unit_support
 from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, conversions, folded, vocabulary
 
 __all__ = ["Sources", "last_digit", "rounded_from"]
@@ -38,6 +38,7 @@ _MAX_COUNTRY_DIGITS = 3
 _LOWER_BOUND = re.compile(r"\b(?:over|more than|at least|über|mehr als|plus de|más de|più di|oltre) \Z", re.IGNORECASE)
 _OFFSET_BEFORE = re.compile(r"\b(?:in|within|after|for|by|net|nach|binnen|innerhalb von|dans|sous|en|dentro de) \Z", re.IGNORECASE)
 _OFFSET_AFTER = re.compile(r" (?:later|earlier|after|before|from|ago|prior|net|später|früher|nach|plus tard|après|después|antes)\b")
+_DOTTED = re.compile(r"[vV]?(\d{1,3}(?:\.\d{1,3}){2,3})")  # a version or an IP address
 _LABEL = re.compile(r"(?P<letters>[^\W\d_]{0,12})-?\d{1,2}(?:-?[^\W\d_])?")  # COVID-19, 10-K, 5G
 
 
@@ -149,6 +150,11 @@ class Sources:
         stated = {unit for index in self.indexes for some in index.by_unit for unit in some}
         kinds = {_kind(unit) for unit in units}
         return bool(units & stated) or kinds.isdisjoint(map(_kind, stated)) or self.has_letters(word)
+
+    def counts_differently(self, number: Mention) -> bool:
+        """Return whether the sources count the same things as a number does, but do not have that number."""
+        noun = counted_by(number)
+        return bool(noun) and any(noun in index.counted for index in self.indexes) and not any(map(self._has_value, number.values))
 
     def has_length(self, number: Decimal) -> bool:
         """Return whether a list has this number of items."""
@@ -294,6 +300,9 @@ class Sources:
         if " " in code:  # a fiscal period
             part, year = code.split(" ")
             return Support.FULL if (not part or self._has_code(part)) and (not year or self._has_value(Decimal(year))) else Support.NONE
+        if dotted := _DOTTED.fullmatch(claim.text):  # without its dots, 2.10.1 would be 21.0.1
+            pattern = re.compile(rf"{re.escape(dotted[1])}(?<![\d.].{{{len(dotted[1])}}})(?!\d)")
+            return Support.FULL if any(pattern.search(index.text) for index in self.indexes) else Support.NONE
         if self._has_code(code) or self._has_phone(code) or ((len(code) >= _MIN_CODE_CHARS or code.isalnum()) and self.has_letters(code)):
             return Support.FULL
         label = _LABEL.fullmatch(claim.text)

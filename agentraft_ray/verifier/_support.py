@@ -9,7 +9,7 @@ from itertools import takewhile
 from agentraft_ray.verifier._mentions import ANY_UNIT, COMMON_WORDS, Mention
 from agentraft_ray.verifier._vocabulary import CURRENCIES, PERCENT, folded, vocabulary
 
-__all__ = ["Support", "is_cell", "is_decrease", "is_rule_of_thumb", "sign_support", "stems_of", "subject_of", "unit_support"]
+__all__ = ["Support", "counted_by", "is_cell", "is_decrease", "is_rule_of_thumb", "sign_support", "stems_of", "subject_of", "unit_support"]
 
 
 class Support(IntEnum):
@@ -46,6 +46,11 @@ _CELL_END = re.compile(r"\)?(?: *(?:[\n\t|\d$(—]|\Z)|  )")
 def is_cell(number: Mention) -> bool:
     """Return whether a number stands alone, as in a table or in data."""
     return not number.in_words and _CELL_END.match(number.after) is not None
+
+
+def counted_by(number: Mention) -> str:
+    """Return the stem of the noun that follows a number, or ""."""
+    return next(map(_stem, _words_after(number)), "")
 
 
 def is_decrease(number: Mention) -> bool:

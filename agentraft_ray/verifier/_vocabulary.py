@@ -56,6 +56,8 @@ _SPELLINGS = {
     "length-furlong": "furlong furlongs",
     "length-fathom": "fathom fathoms",
     "area-square-foot": "sqft square-foot",
+    "area-square-kilometer": "sq_km sqkm qkm",
+    "volume-barrel": "bbls bpd",
     "area-square-meter": "sqm sq_m qm",
     "volume-cubic-centimeter": "cc",
     "volume-microliter": "μl μL mcl microliter microliters microlitre microlitres",

@@ -274,7 +274,7 @@ def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal
             expected[word] = position + 1
     items = sum(len(_ITEM.findall(piece)) for _, piece in pieces(text))
     decimal_mark = decimal_mark_of(text)
-    for claim in mentions(text, decimal_mark=decimal_mark if decimal_mark == sources.decimal_mark else ""):
+    for claim in mentions(text, decimal_mark=decimal_mark if decimal_mark == (sources.decimal_mark or ".") else ""):
         number = next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
         is_label = claim.start in own and number is not None and not claim.in_words
         if is_label or (claim.values & _RATING_SCALES and _OUT_OF.search(claim.before[-24:])) or _PRECISION.match(claim.after):
@@ -285,6 +285,8 @@ def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal
         is_rate = 1 in claim.values and claim.before.endswith(("every ", "each ", "per "))  # "for every $1"
         stated = claim._replace(context=place, span=(len(place), len(place))) if place and claim.text == text else claim
         support = Support.FULL if is_small or is_count or is_rate else sources.support(stated, scales)
+        if (is_small and number != 1) or (claim.text == "1" and not claim.in_words):
+            support = Support.DOUBTFUL if number != items and sources.counts_differently(claim) else support
         yield Claim(claim, support or (Support.DOUBTFUL if is_rule_of_thumb(claim) else Support.NONE))
 
 

@@ -181,3 +181,28 @@ async def test_rounded_cell_of_a_table_without_a_scale_is_doubted() -> None:
     table = "Revenue\n4,795,511\n4,147,065"
     assert await kind_of(table, "Revenue was $4.8 billion.") is VerdictKind.ABSTAIN
     assert await kind_of(table, "Revenue was $5.8 billion.") is VerdictKind.REJECT
+
+
+@pytest.mark.parametrize(
+    ("source", "right", "wrong"),
+    [
+        ("(in thousands)\nRevenue\n250,400", "Revenue was $250.4 million.", "Revenue was $250,400 million."),
+        ("Install v2.10.1.", "Install 2.10.1.", "Install 2.1.0."),
+        ("The host is 10.1.12.3.", "Use 10.1.12.3.", "Use 10.11.2.3."),
+        ("We have 8 offices.", "We have eight offices, for two reasons.", "We have nine offices."),
+        ("Take 2 tablets.", "Take two tablets.", "Take 1 tablet."),
+        ("It covers 20 sq km.", "It covers 20 km².", "It covers 20 km."),
+    ],
+)
+async def test_similar_value_does_not_pass(source: str, right: str, wrong: str) -> None:
+    assert await kind_of(source, right) is VerdictKind.PASS
+    assert await kind_of(source, wrong) is not VerdictKind.PASS
+
+
+@pytest.mark.parametrize(
+    ("source", "right", "wrong"),
+    [("It costs $200, less 15%.", "You pay $170.", "You pay $175."), ("Of 200 parts, 46 failed.", "23% failed.", "26% failed.")],
+)
+async def test_result_from_a_short_source_is_doubted(source: str, right: str, wrong: str) -> None:
+    assert await kind_of(source, right) is VerdictKind.ABSTAIN
+    assert await kind_of(source, wrong) is VerdictKind.REJECT
