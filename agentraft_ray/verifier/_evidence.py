@@ -55,25 +55,27 @@ class Sentence(NamedTuple):
         text: The sentence. For an output that is a record, ``key: value``.
         start: Offset of the first character in the output. 0 for a record.
         end: Offset after the last character. 0 for a record.
+        place: The path of the value in a record.
     """
 
     text: str
     start: int = 0
     end: int = 0
+    place: str = ""
 
 
 def sentences(output: Any) -> list[Sentence]:
     """Return the sentences of a text, or one sentence for each value of a record. List markers and lines without words are omitted.
 
-    >>> sentences("Dr. Lee paid. Thanks!")
-    [Sentence(text='Dr. Lee paid.', start=0, end=13), Sentence(text='Thanks!', start=14, end=21)]
+    >>> [(sentence.text, sentence.start, sentence.end) for sentence in sentences("Dr. Lee paid. Thanks!")]
+    [('Dr. Lee paid.', 0, 13), ('Thanks!', 14, 21)]
     >>> [sentence.text for sentence in sentences({"city": "Oslo", "isPaid": False})]
     ['city: Oslo', 'is paid: no']
     """
     data = structured(output)
     if isinstance(data, str):
         return list(_split(data))
-    return [Sentence(line) for place, leaf in leaves(data) if leaf is not None for line in _lines(_label(place), _text(leaf))]
+    return [Sentence(line, place=place) for place, leaf in leaves(data) if leaf is not None for line in _lines(_label(place), _text(leaf))]
 
 
 def words(text: str) -> list[str]:

@@ -105,9 +105,12 @@ def output_score(risks: Iterable[float]) -> float:
 
 
 def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: VerificationResult) -> list[ScoredSentence]:
-    """Score the sentences of an output, given the verdict of `GroundingVerifier` on it. The words of a translation are ignored."""
+    """Score the sentences of an output, given its grounding verdict. The words of translated sentences are ignored."""
     index, is_translated = _index_of(evidence), is_translation(sentences, evidence)
-    scored = [ScoredSentence(text, Features() if is_translated else index.features(text)) for text in sentences]
+    scored = [
+        ScoredSentence(text, Features() if is_translated and not index.shares_language(text) else index.features(text))
+        for text in sentences
+    ]
     doubts = [line for line in grounding.evidence if grounding.kind is not VerdictKind.REJECT or line.startswith("name")]
     with_doubt = _containing(sentences, doubts)
     with_value = _containing(sentences, [line for line in grounding.evidence if line not in doubts])
@@ -121,10 +124,8 @@ def score_sentences(sentences: Sequence[str], evidence: Evidence, grounding: Ver
 
 def is_translation(sentences: Sequence[str], evidence: Evidence) -> bool:
     """Return whether the sentences are in a language or script that the sources hardly use."""
-    used, known = _languages(sentences), _index_of(evidence).languages
-    if min(used.total(), known.total()) < _MIN_LANGUAGE_MARKERS:
-        return False
-    return known[used.most_common(1)[0][0]] < _MIN_LANGUAGE_SHARE * known.total()
+    used, index = _languages(sentences), _index_of(evidence)
+    return min(used.total(), index.languages.total()) >= _MIN_LANGUAGE_MARKERS and not index.uses(used.most_common(1)[0][0])
 
 
 def _languages(lines: Iterable[str]) -> Counter[str]:
@@ -190,6 +191,12 @@ class _Index:
         self._pairs = {pair for line in evidence.terms for pair in itertools.pairwise(line)}
         self._fields = _fields(evidence.flags)
         self.languages = _languages(evidence.lines[:: 1 + len(evidence.lines) // _LANGUAGE_SAMPLE_LINES])
+
+    def uses(self, language: str) -> bool:
+        return self.languages[language] >= _MIN_LANGUAGE_SHARE * self.languages.total()
+
+    def shares_language(self, text: str) -> bool:
+        return any(self.uses(language) for language, _ in _languages([text]).most_common(1))
 
     def features(self, text: str) -> Features:
         postings, content = self._evidence.postings, content_terms(text)

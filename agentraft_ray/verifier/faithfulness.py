@@ -15,6 +15,7 @@ from agentraft_ray.extras import require_extra
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerdictKind, VerificationResult, VerifierFault
+from agentraft_ray.verifier._content import leaves, structured
 from agentraft_ray.verifier._evidence import Evidence, sentences
 from agentraft_ray.verifier._lexical import (
     BIAS,
@@ -28,9 +29,9 @@ from agentraft_ray.verifier._lexical import (
 )
 from agentraft_ray.verifier._pair_classifier import LocalPairClassifier, PairClassifier
 from agentraft_ray.verifier._quoting import evidence_line, quoted
-from agentraft_ray.verifier._threshold import ThresholdVerifier
+from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._trace_sources import SUSPECT_SENTENCE
-from agentraft_ray.verifier.base import CalibrationSummary, VerifyInput, nonblocking, read_in_time, rest_of, settable
+from agentraft_ray.verifier.base import CalibrationSummary, VerifyInput, is_empty, nonblocking, read_in_time, rest_of, settable
 from agentraft_ray.verifier.grounding import GroundingVerifier
 
 if TYPE_CHECKING:
@@ -52,11 +53,15 @@ _LABELS = {
 
 
 class _Reading(NamedTuple):
-    """The result of the first stage. `pairs` has the model's input for each sentence that the model should read."""
+    """The result of the first stage. `pairs` has the model's input for each sentence that the model should read.
+
+    `places` maps each sentence to its path in a record.
+    """
 
     scored: list[ScoredSentence]
     pairs: dict[int, tuple[str, str]]
     is_translation: bool
+    places: dict[str, str]
 
 
 class FaithfulnessVerifier(ThresholdVerifier):
@@ -131,16 +136,19 @@ class FaithfulnessVerifier(ThresholdVerifier):
         if isinstance(reading, VerificationResult):
             return reading
         if not reading.scored:
+            if grounding.passed and all(is_empty(leaf) for _, leaf in leaves(structured(request.output))):
+                return VerificationResult.ok(reasoning="the output makes no statement", verifier=self.name)
             return VerificationResult.abstain("the output has no words or values to compare with the sources", verifier=self.name)
         if self._model is None or not reading.pairs:
             return self._verdict(reading, {}, grounding)
         return await self._ask_model(self._model, reading, grounding, rest_of(request, started).deadline_s)
 
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
-        texts, evidence = list(dict.fromkeys(sentence.text for sentence in sentences(request.output))), Evidence.of(request)
-        scored = score_sentences(texts, evidence, grounding)
+        places = {sentence.text: sentence.place for sentence in sentences(request.output)}
+        texts, evidence = list(places), Evidence.of(request)
+        scored = score_sentences(texts, evidence, grounding) if texts else []
         chosen = _suspects(scored, evidence, self._max_sentences) if self._model else []
-        return _Reading(scored, {at: (evidence.select(texts[at]), texts[at]) for at in chosen}, is_translation(texts, evidence))
+        return _Reading(scored, {at: (evidence.select(texts[at]), texts[at]) for at in chosen}, is_translation(texts, evidence), places)
 
     async def _ask_model(
         self, model: PairClassifier, reading: _Reading, grounding: VerificationResult, timeout_s: float | None
@@ -156,8 +164,9 @@ class FaithfulnessVerifier(ThresholdVerifier):
     def _verdict(self, reading: _Reading, shares: Mapping[int, Mapping[str, float]], grounding: VerificationResult) -> VerificationResult:
         risks = [sentence_risk(_log_odds(one, shares.get(at)), one.features.unknown_value) for at, one in enumerate(reading.scored)]
         score, worst = output_score(risks), risks.index(max(risks))
-        sentence = quoted(reading.scored[worst].text, max_chars=_MAX_QUOTED_CHARS)
-        reasoning = f"confidence {1 - score:.2f}; the least supported sentence is {sentence}"
+        text = reading.scored[worst].text
+        sentence = quoted(text, place=reading.places[text], max_chars=_MAX_QUOTED_CHARS)
+        reasoning = f"score {score:.2f}; the least supported sentence is {sentence}"
         if reading.is_translation:
             reasoning += "; words were not compared, because the sources are in another language"
         is_ungrounded = grounding.kind is VerdictKind.REJECT
@@ -168,6 +177,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
             "evidence": (evidence_line("least supported", sentence), *grounding.evidence),
         }
         if 1 - score >= self._threshold:
+            if reading.is_translation and not shares:  # a low confidence lets the next tier read the output
+                return VerificationResult.ok(confidence=min(1 - score, max(self._threshold, DEFAULT_THRESHOLD)), score=score, **details)
             return VerificationResult.ok(confidence=1 - score, **details)
         is_contradicted = shares.get(worst, {}).get("contradiction", 0.0) > 0.5
         return VerificationResult.fail(ErrorType.CONTRADICTION if is_contradicted else ErrorType.HALLUCINATION, confidence=score, **details)

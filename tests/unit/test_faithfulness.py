@@ -14,8 +14,9 @@ from agentraft_ray import ErrorType, Step, Task, VerificationResult, VerifyInput
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier import FaithfulnessVerifier
+from agentraft_ray.verifier import CallableVerifier, FaithfulnessVerifier, TieredVerifier
 from agentraft_ray.verifier._trace_sources import without_hints
+from agentraft_ray.verifier.calibration._conformal import score_of
 from agentraft_ray.verifier.vllm._settings import EngineSettings, Scores
 
 REPORT = (
@@ -34,7 +35,7 @@ def verify(output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | 
 
 def score(output: Any, sources: Any = REPORT, verifier: FaithfulnessVerifier | None = None, **more: Any) -> float:
     verdict = verify(output, sources, verifier, **more)
-    return 1 - verdict.confidence if verdict.passed else verdict.confidence
+    return score_of(verdict)
 
 
 @dataclass
@@ -186,3 +187,28 @@ def test_invalid_arguments(arguments: dict[str, Any]) -> None:
 def test_identity_names_the_model_and_survives_pickling() -> None:
     verifier = FaithfulnessVerifier("owner/model@v2")
     assert "owner/model@v2" in pickle.loads(pickle.dumps(verifier)).identity
+
+
+@pytest.mark.parametrize("output", ["", None, [], {"issues": []}, {"city": None}])
+def test_allowed_output_without_values_passes(output: Any) -> None:
+    request = VerifyInput(Task("List the issues"), Step("find", str, may_be_empty=True), output)
+    assert asyncio.run(FaithfulnessVerifier().verify(request)).passed
+
+
+@pytest.mark.parametrize("output", [{"password": "correct horse. Battery staple"}, {"user": {"credentials": ["horse staple"]}}])
+def test_credential_fields_are_masked(output: Any) -> None:
+    said = repr(verify(output))
+    assert "[secret]" in said
+    assert "horse" not in said
+    assert "staple" not in said
+
+
+def test_foreign_sentence_does_not_hide_the_others() -> None:
+    assert score(f"{INVENTED} 市议会星期一批准了新桥，工程春天开始。") >= score(INVENTED)
+
+
+def test_tiers_escalate_an_unread_translation() -> None:
+    output = "Die Katze ist auf dem Mond, und sie isst nicht mit der Gabel."
+    tiers = TieredVerifier(l2=FaithfulnessVerifier(), l3=CallableVerifier(lambda request: False))
+    assert not asyncio.run(tiers.verify(VerifyInput(Task("Summarize", {"source": REPORT}), Step("write", str), output))).passed
+    assert score(output) < 0.1
