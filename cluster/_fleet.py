@@ -10,7 +10,7 @@ from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand, Version
 from agentraft_ray.actors.fleet.status import FleetStatus
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._fleet import FleetVerifier
+from agentraft_ray.verifier._fleet import FleetVerifier, uses_fleet
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Fleet", "FleetStatus", "version_of"]
@@ -82,8 +82,8 @@ class Fleet:
 
 def version_of(verifier: Verifier) -> Version:
     """Serialize a verifier. Raises InvalidConfig."""
-    if not isinstance(verifier, Verifier) or isinstance(verifier, FleetVerifier):
-        raise InvalidConfig(f"verifier must be a Verifier other than a FleetVerifier, got {type(verifier).__name__}.")
+    if not isinstance(verifier, Verifier) or uses_fleet(verifier):
+        raise InvalidConfig(f"verifier must be a Verifier that does not contain a FleetVerifier, got {type(verifier).__name__}.")
     try:
         data = pickled(verifier)
     except Exception as error:

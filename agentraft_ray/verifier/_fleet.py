@@ -10,9 +10,15 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
 
-__all__ = ["DeployedVerifiers", "FleetVerifier"]
+__all__ = ["DeployedVerifiers", "FleetVerifier", "uses_fleet"]
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
+_IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:")
+
+
+def uses_fleet(verifier: Verifier) -> bool:
+    """Return True if `verifier` is or contains a `FleetVerifier`, whose verdicts can change while its identity does not."""
+    return bool(_IN_IDENTITY.search(verifier.identity))
 
 
 @runtime_checkable

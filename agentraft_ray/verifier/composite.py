@@ -21,6 +21,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FREE, MAX_EVIDENCE, Cost, VerdictKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._content import leaves, plain
+from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.base import (
     GIVEN,
     CalibrationSummary,
@@ -421,6 +422,11 @@ class CachedVerifier(Verifier):
     def __init__(self, verifier: Verifier, *, across_runs: bool = False, max_verdicts: int = 4_096) -> None:
         if max_verdicts < 1:
             raise InvalidConfig(f"max_verdicts={max_verdicts} must be at least 1; for no cache, use the verifier alone")
+        if uses_fleet(verifier):
+            raise InvalidConfig(
+                f"verifier must not contain a FleetVerifier, got {verifier.identity}. Its verdicts would outlive their version. "
+                "Deploy the CachedVerifier instead."
+            )
         self._verifier = verifier
         self._across_runs = across_runs
         self._max_verdicts = max_verdicts

@@ -25,7 +25,7 @@ from agentraft_ray.cluster._fleet_controller import FleetController
 from agentraft_ray.cluster._replica_target import ReplicaTarget, merge_scaling, rescale
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier import CallableVerifier, FleetVerifier, Scaling, VerifyInput, VLLMVerifier
+from agentraft_ray.verifier import AllOf, CachedVerifier, CallableVerifier, FleetVerifier, RulesVerifier, Scaling, VerifyInput, VLLMVerifier
 from agentraft_ray.verifier.vllm import _server
 from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
@@ -297,3 +297,12 @@ async def test_second_opinion_comes_from_another_tier_of_the_live_version(fleet:
 
 async def test_fleet_verifier_without_a_cluster() -> None:
     assert "must verify a step on a cluster" in (await JUDGE.verify(request())).reasoning
+
+
+@pytest.mark.parametrize("wrapper", [CachedVerifier, version_of])
+@pytest.mark.parametrize(
+    "verifier", [FleetVerifier("judge"), TieredVerifier(l2=FleetVerifier("judge")), AllOf(FleetVerifier("judge"), RulesVerifier())]
+)
+def test_fleet_verifier_cannot_be_cached_or_deployed(wrapper: Callable[[Verifier], object], verifier: Verifier) -> None:
+    with pytest.raises(InvalidConfig, match="FleetVerifier"):
+        wrapper(verifier)
