@@ -12,7 +12,8 @@ from agentraft_ray import errors
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
 from agentraft_ray._protocol.state import REOPENED, RunState
-from agentraft_ray.checkpoint._codec import json_value, output_as_json
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult

@@ -28,7 +28,8 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.show import event_line
 from agentraft_ray._protocol.records import abbreviated
-from agentraft_ray.checkpoint._codec import json_value, output_as_json
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.cluster._progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task

@@ -62,6 +62,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     max_samples: int = 0
     version: str = ""
     output_schema: str = ""
+    may_be_empty: bool = False
 
     def asks_a_person(self, approval: str) -> bool:
         """Whether a person must approve an output whose certificate has this `approval`. Where a function decides about that, only its
@@ -226,7 +227,7 @@ def essence_of(spec: PlanSpec) -> PlanSpec:
     """What makes a pipeline the one that it is: what its steps are, what they need, who judges and approves them. Settings that say how to
     wait, to retry or to spend do not count: a run has those that it was admitted with."""
     usual = StepSpec("", ())
-    kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None}
+    kept = {"max_retries": usual.max_retries, "max_errors": None, "timeout_s": None, "may_be_empty": False}
     policies = Policies(verifier=spec.policies.verifier, step_verifiers=spec.policies.step_verifiers, redacts=spec.policies.redacts)
     return replace(spec, block=tuple(replace(step, **kept) for step in spec.block), policies=policies)
 

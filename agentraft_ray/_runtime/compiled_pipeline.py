@@ -226,6 +226,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.vote.max_samples if step.vote else 0,
                 step.version,
                 output.schema,
+                step.may_be_empty,
             )
         )
     has_own = any(step.verifier is not None for step in pipeline.block)

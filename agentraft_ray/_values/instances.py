@@ -6,6 +6,7 @@ One `Family` for each way to write such a class: dataclasses and attrs, msgspec 
 
 from __future__ import annotations
 
+import base64
 import collections
 import copy
 import dataclasses
@@ -17,6 +18,7 @@ import functools
 import inspect
 import ipaddress
 import json
+import math
 import pathlib
 import re
 import sys
@@ -44,6 +46,7 @@ __all__ = [
     "is_schema_of_others",
     "is_url",
     "json_like",
+    "json_value",
     "kept_as",
     "python_scalar",
 ]
@@ -539,3 +542,26 @@ def json_like(value: Any) -> Any:
         return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
     is_text = isinstance(value, _TEXTS) or is_url(type(value))
     return str(value) if is_text else msgspec.to_builtins(value)
+
+
+def json_value(value: Any) -> Any:
+    """A value as JSON can hold it: bytes become ``{"base64": ...}``, keys and times text, numbers that are not finite their names.
+
+    Where two keys would be the same text, as 1 and "1" are, a list of pairs takes the place of the dict."""
+    match value:
+        case dict():
+            found = {str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(one) for key, one in value.items()}
+            return found if len(found) == len(value) else [[json_value(key), json_value(one)] for key, one in value.items()]
+        case list() | tuple():
+            return [json_value(one) for one in value]
+        case bytes():
+            return {"base64": base64.b64encode(value).decode()}
+        case float() if not math.isfinite(value):
+            return str(value)
+        case None | bool() | str() | float():
+            return value
+        case int():
+            return value if -(2**63) <= value < 2**64 else str(value)
+        case _:
+            plain = json_like(value)
+            return json_value(plain) if isinstance(plain, list) else plain

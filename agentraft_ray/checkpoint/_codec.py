@@ -6,11 +6,9 @@ gets back is the business of `declared`; how it is taken apart and put together 
 
 from __future__ import annotations
 
-import base64
 import dataclasses
 import datetime as dt
 import enum
-import math
 import types
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -30,7 +28,7 @@ from agentraft_ray._values.instances import (
     extended,
     family_of,
     is_url,
-    json_like,
+    json_value,
     kept_as,
     python_scalar,
 )
@@ -49,7 +47,6 @@ __all__ = [
     "decode_output",
     "encode_output",
     "is_kept",
-    "json_value",
     "output_as_json",
     "taken_apart",
 ]
@@ -536,26 +533,3 @@ _PLAIN = Codec()
 def output_as_json(output: Any) -> Any:
     """An output of any class as plain data for JSON. Raises OutputNotEncodable for a value that no step can return."""
     return json_value(decode_output(encode_output(output)))
-
-
-def json_value(value: Any) -> Any:
-    """A value as JSON can hold it: bytes become ``{"base64": ...}``, keys and times text, numbers that are not finite their names.
-
-    Where two keys would be the same text, as 1 and "1" are, a list of pairs takes the place of the dict."""
-    match value:
-        case dict():
-            found = {str(key if isinstance(key, (str, int, tuple)) else json_like(key)): json_value(one) for key, one in value.items()}
-            return found if len(found) == len(value) else [[json_value(key), json_value(one)] for key, one in value.items()]
-        case list() | tuple():
-            return [json_value(one) for one in value]
-        case bytes():
-            return {"base64": base64.b64encode(value).decode()}
-        case float() if not math.isfinite(value):
-            return str(value)
-        case None | bool() | str() | float():
-            return value
-        case int():
-            return value if -(2**63) <= value < 2**64 else str(value)
-        case _:
-            plain = json_like(value)
-            return json_value(plain) if isinstance(plain, list) else plain

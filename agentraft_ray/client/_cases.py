@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import replace
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 from agentraft_ray._protocol.plan import Plan, plan_of
@@ -27,12 +26,12 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray.checkpoint._codec import decode_output, json_value
+from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.verifier._prompt import request_text
 from agentraft_ray.verifier.base import VerifyInput
-from agentraft_ray.verifier.calibration._cases import LabelledCase
+from agentraft_ray.verifier.calibration._cases import LabelledCase, with_attributes
 from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
 
 __all__ = ["cases_of_run"]
@@ -150,18 +149,17 @@ class _Reader:
         data = payload.data if payload.data is not None else await self._logs.blob(self._run_id, payload.digest)
         if data is None:
             return None
-        output = _as_json(data)
+        output = with_attributes(decode_output(data))
         assert self._admitted is not None  # the first record of every log
         plan, stored = plan_of(self._admitted.plan), self._admitted.task
         spec = plan.step(step)
         before = [(plan.name(one), *self._outputs[one]) for one in _seen_by(plan, step) if one in self._outputs]
-        task = Task(stored.goal, _as_json(stored.inputs), self._run_id)
-        judged = Step(plan.name(step), _never_run, spec.goal or None, Criticality(spec.criticality))
+        task = Task(stored.goal, decode_output(stored.inputs), self._run_id)
+        judged = Step(plan.name(step), _never_run, spec.goal or None, Criticality(spec.criticality), may_be_empty=spec.may_be_empty)
         alone = VerifyInput(task, judged, output, attempt=attempt)
         names = [plan.spec.name, spec.name, request_text(alone), *(digest.hex() for _, _, digest in before)]
         group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]
-        traced = await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(self._traces[step].positions)
-        calls = tuple(replace(call, arguments=_plain(call.arguments), result=_plain(call.result)) for call in traced)
+        calls = tuple(await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(self._traces[step].positions))
         history = [(name, earlier) for name, earlier, _ in before]
         self._made[self._key(step, payload.digest)] = _Made(replace(alone, history=history, calls=calls), group)
         return output
@@ -174,27 +172,6 @@ class _Reader:
             for key, (label, origin) in self._labels.items()
             if (made := self._made.get(key)) is not None
         ]
-
-
-def _as_json(encoded: bytes) -> Any:
-    """An encoded output or input as it is in a line of JSON: decimals as numbers, which verifiers compare, dates and the like as texts."""
-    return _plain(decode_output(encoded))
-
-
-def _plain(value: Any) -> Any:
-    return json_value(_with_numbers(value))
-
-
-def _with_numbers(value: Any) -> Any:
-    match value:
-        case dict():
-            return {key: _with_numbers(one) for key, one in value.items()}
-        case list() | tuple():
-            return [_with_numbers(one) for one in value]
-        case Decimal():
-            return float(value)
-        case _:
-            return value
 
 
 def _seen_by(plan: Plan, step: int) -> Iterable[int]:

@@ -309,6 +309,8 @@ class LLMVerifier(ThresholdVerifier):
             facts.setdefault("score", 1.0 - judgement.confidence)
             reasoning = f"passed with a confidence of {judgement.confidence}, under {self._threshold}. {judgement.reasoning}"
             return VerificationResult.fail(ErrorType.INCOMPLETE, hint=_cut(judgement.hint), reasoning=reasoning[:MAX_HINT_CHARS], **facts)
+        # Models also report a low confidence to mean "probably wrong", so no rejection may score as a confident pass does.
+        facts.setdefault("score", (1.0 + judgement.confidence) / 2)
         return VerificationResult.fail(
             judgement.error_type, hint=_cut(judgement.hint), reasoning=judgement.reasoning[:MAX_HINT_CHARS], **facts
         )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Pipeline, Step, StepContext, Task, VerificationResult, wrap
 from agentraft_ray.client import Client
-from agentraft_ray.verifier import Calibration, CallableVerifier, LabelledCase, VerifyInput, read_cases
+from agentraft_ray.verifier import Calibration, CallableVerifier, FaithfulnessVerifier, LabelledCase, VerifyInput, read_cases
 from agentraft_ray.verifier._prompt import request_text
 from agentraft_ray.verifier.calibration._cases import write_cases
 
@@ -162,3 +163,25 @@ async def test_a_verifier_of_instances_judges_cases_as_it_judged_the_runs(tmp_pa
     write_cases(tmp_path / "cases.jsonl", await all_cases(store))
     measured = await Calibration.measure(judge, read_cases(tmp_path / "cases.jsonl"))
     assert [(step.recall.rate, step.false_alarms.rate, step.faults) for step in measured.steps.values()] == [(1, 0, 0), (None, 0, 0)]
+
+
+@dataclass
+class Booking:
+    id: UUID
+    at: time
+    eur: Decimal
+
+
+async def test_cases_from_a_store_get_the_scores_of_their_runs() -> None:
+    store, verifier = InMemoryCheckpointStore(), FaithfulnessVerifier(pass_threshold=0.0)
+
+    def book(ctx: StepContext) -> Booking:
+        return Booking(UUID("6af613b6-569c-5c22-9c37-2ed93f31d3af"), time(9, 41), Decimal("40.50"))
+
+    steps = [Step("book", book), Step("find", lambda ctx: [], may_be_empty=True)]
+    result = await wrap(Pipeline(steps), verifier=verifier, store=store).run(Task("Book", {"eur": Decimal("40.50")}))
+    cases = await all_cases(store)
+    assert result.success
+    assert [(await verifier.verify(case.request)).confidence for case in cases] == [step.verification.confidence for step in result.steps]
+    assert cases[0].request.output.eur == Decimal("40.50")
+    assert LabelledCase.from_dict(cases[1].to_dict()).request.step.may_be_empty

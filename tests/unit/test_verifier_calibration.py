@@ -254,6 +254,11 @@ async def test_llm_score_falls_as_its_confidence_in_a_pass_rises() -> None:
     assert scores == pytest.approx([0.9, 0.6, 0.4])
 
 
+async def test_unsure_llm_rejection_scores_above_its_passes() -> None:
+    scores = [score_of(await judge(Model(says("HALLUCINATION", share))).verify(request())) for share in (0.0, 0.2, 1.0)]
+    assert scores == pytest.approx([0.5, 0.6, MAX_SCORE])
+
+
 async def test_llm_rejection_with_unread_windows_is_final() -> None:
     verifier = judge(Model(says("GOAL_DRIFT", 0.6)), window_chars=100, window_overlap_chars=0)
     assert score_of(await verifier.verify(request("word " * 50))) == MAX_SCORE

@@ -12,10 +12,12 @@ import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 from agentraft_ray._private_files import open_private
+from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task
 from agentraft_ray.trace import TracedCall
@@ -31,12 +33,13 @@ __all__ = [
     "keep_label",
     "label_named",
     "read_cases",
+    "with_attributes",
     "with_labels_of",
     "write_cases",
 ]
 
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin", "doubt")
-_KEYS = {"output", "label", "attempt", "inputs", "history", "calls", *_TEXTS}
+_KEYS = {"output", "label", "attempt", "inputs", "history", "calls", "may_be_empty", *_TEXTS}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +92,10 @@ class LabelledCase:
         pipeline: str = "",
         origin: str = "",
         doubt: str = "",
+        may_be_empty: bool = False,
     ) -> LabelledCase:
         """Create a case. `goal` is the task's goal, `history` lists earlier outputs as (step, output), and `calls` is the trace."""
-        judged = Step(step, _never_run, step_goal, Criticality(criticality))
+        judged = Step(step, _never_run, step_goal, Criticality(criticality), may_be_empty=may_be_empty)
         request = VerifyInput(Task(goal, dict(inputs or {}), run), judged, output, list(history or []), attempt, calls=tuple(calls))
         return cls(request, label_named(label), group, pipeline, origin, doubt)
 
@@ -103,14 +107,14 @@ class LabelledCase:
         unknown = sorted(set(value) - _KEYS)
         if unknown:
             raise ValueError(f"unknown keys {', '.join(unknown)}; there are {', '.join(sorted(_KEYS))}")
-        kinds: dict[str, type] = {"inputs": dict, "attempt": int, **dict.fromkeys(_TEXTS, str)}
+        kinds: dict[str, type] = {"inputs": dict, "attempt": int, "may_be_empty": bool, **dict.fromkeys(_TEXTS, str)}
         rest = {key: found for key, found in value.items() if key in kinds and found is not None}
         wrong = [key for key, found in rest.items() if type(found) is not kinds[key]]
         if wrong:
             raise TypeError(f"{wrong[0]} must be {'an object' if wrong == ['inputs'] else f'of type {kinds[wrong[0]].__name__}'}")
         history = [_pair(item) for item in value.get("history") or ()]
         calls = [TracedCall.from_dict(item) for item in value.get("calls") or ()]
-        return cls.of(_readable(value["output"]), value["label"], history=history, calls=calls, **rest)
+        return cls.of(with_attributes(value["output"]), value["label"], history=history, calls=calls, **rest)
 
     def to_dict(self) -> dict[str, Any]:
         """The form that `from_dict` reads, with the output and label first; without empty fields."""
@@ -130,9 +134,10 @@ class LabelledCase:
             "history": [list(pair) for pair in request.history],
             "calls": [call.to_dict() for call in request.calls],
             "criticality": request.step.criticality.value,
+            "may_be_empty": request.step.may_be_empty,
             "group": self.group,
         }
-        return {key: value for key, value in found.items() if value or key in ("label", "output")}
+        return {key: json_value(_with_numbers(value)) for key, value in found.items() if value or key in ("label", "output")}
 
 
 def label_named(name: ErrorType | str) -> ErrorType:
@@ -177,7 +182,7 @@ def write_cases(path: Path | str, cases: Iterable[LabelledCase]) -> int:
 
 def _pair(item: Any) -> tuple[str, Any]:
     if isinstance(item, list) and len(item) == 2 and isinstance(item[0], str):
-        return item[0], _readable(item[1])
+        return item[0], with_attributes(item[1])
     raise ValueError('history is a list of pairs ["name of a step", its output]')
 
 
@@ -191,10 +196,24 @@ class _Record(dict[str, Any]):
             raise AttributeError(f"this output has no {name!r}; it has {', '.join(self) or 'nothing'}") from None
 
 
-def _readable(value: Any) -> Any:
+def _with_numbers(value: Any) -> Any:
+    """Return `value` with floats instead of decimals, which JSON would hold as text."""
+    match value:
+        case dict():
+            return {key: _with_numbers(one) for key, one in value.items()}
+        case list() | tuple():
+            return [_with_numbers(one) for one in value]
+        case Decimal():
+            return float(value)
+        case _:
+            return value
+
+
+def with_attributes(value: Any) -> Any:
+    """Return `value` with dicts whose keys can also be read as attributes."""
     if isinstance(value, dict):
-        return _Record((key, _readable(one)) for key, one in value.items())
-    return [_readable(one) for one in value] if isinstance(value, list) else value
+        return _Record((key, with_attributes(one)) for key, one in value.items())
+    return type(value)(map(with_attributes, value)) if type(value) in (list, tuple) else value
 
 
 def _never_run(_: StepContext) -> None:
