@@ -44,7 +44,7 @@ _QUOTIENT_ERROR = Decimal("0.0001")  # models divide correctly to about four dig
 _ONE = Decimal(1)
 _SHARES = frozenset((PERCENT, POINTS))
 _RESCALING = frozenset(map(Decimal, (1_000, 1_000_000, 1_000_000_000)))
-_FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, "365.25")))  # which need no source
+_FACTORS = _RESCALING | frozenset(map(Decimal, (12, 24, 52, 60, 100, 360, 365, 365.25)))  # which need no source
 _OPERATOR_BEFORE = re.compile(
     r"(?:[^\s*] \*|[\d)%]\*|[\u00d7/÷·]|\bx|\btimes|\b(?:multipl|divid)\w+[^.\n\d]{0,60} by) ?[({\[]?\Z", re.IGNORECASE
 )
@@ -275,7 +275,8 @@ def _amounts(number: Mention, position: int, *, has_sizes: bool) -> Iterator[_Am
         yield _Amount(written * size, number.units - ANY_UNIT, last_digit(written) * size, position, number.is_rough)
 
 
-class _Reading(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Reading:
     """One way to read the numbers of an expression.
 
     Attributes:

@@ -236,7 +236,7 @@ class Index:
     @cached_property
     def codes(self) -> frozenset[str]:
         """The codes and their parts, and the codes that people make of words before a number: "R12" of "room 12"."""
-        codes = set()
+        codes: set[str] = set()
         for one in self.mentions:
             if one.code:
                 codes.update((one.code, one.code.removeprefix("V"), one.code[-4:], *one.code.split(), *re.split(r"[/.]", one.text.upper())))
