@@ -1,0 +1,160 @@
+"""The records from which a report is computed. They round-trip through `msgspec.json`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from agentraft_ray.evaluation._faults import FaultSite
+
+__all__ = ["Catch", "CleanRun", "Evaluation", "Mode", "Trial", "TrialOutcome", "TrialRun", "Usage"]
+
+TrialOutcome = Literal["recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"]
+"""How a fault ended. The mode "full" yields the first five, and "detect" the last three."""
+
+Mode = Literal["full", "detect"]
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The cost of a run, or the difference between two costs, which can be negative.
+
+    Attributes:
+        tokens: The tokens of steps and verifiers.
+        usd: Their price in US dollars.
+        seconds: The time spent in steps and verifiers.
+    """
+
+    tokens: int = 0
+    usd: float = 0.0
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Catch:
+    """An objection to an output or action.
+
+    Attributes:
+        by: The name of the verifier or guard rule. It is "error" if a step raised, and "runtime" if
+            an outage or a lost worker was handled.
+        step: The step whose attempt received the objection.
+        reason: An excerpt of the reason.
+    """
+
+    by: str
+    step: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialRun:
+    """One run with an injected fault.
+
+    Attributes:
+        outcome: How the fault ended.
+        caught: The first objection after the injection, or None.
+        detail: Why the run is wrong, stopped or inconclusive.
+        output: An excerpt of the run's output, or "" if there is none.
+        extra: The cost of this run minus that of the clean run. Replayed work counts at its recorded cost.
+        spent: The cost of the work that ran live. It counts against the evaluation's budget.
+    """
+
+    outcome: TrialOutcome
+    caught: Catch | None = None
+    detail: str = ""
+    output: str = ""
+    extra: Usage = Usage()
+    spent: Usage = Usage()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trial:
+    """One injected fault.
+
+    Attributes:
+        id: Identifies task, site, fault and seed. Equal ids in two evaluations are a pair.
+        task_id: The task. Trials of one task are not independent.
+        step: The step in which the fault was injected.
+        site: The kind of place where the fault was injected.
+        call: The name of the tool, effect or model call, or "" for a step's output.
+        fault: The name of the fault.
+        error_type: The fault's class: a value of `ErrorType`.
+        seed: The seed of the fault's random choices.
+        before: An excerpt of the value around the change.
+        after: The same excerpt with the fault.
+        verified: The run with the pipeline's verifiers and guards.
+        unverified: The run without them, or None if it was not made.
+        reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has no import path.
+    """
+
+    id: str
+    task_id: str
+    step: str
+    site: FaultSite
+    call: str = ""
+    fault: str
+    error_type: str = "NONE"
+    seed: int = 0
+    before: str = ""
+    after: str = ""
+    verified: TrialRun
+    unverified: TrialRun | None = None
+    reproduce: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CleanRun:
+    """The run of one task without an injected fault, and its controls.
+
+    Attributes:
+        task_id: The task.
+        status: The status of the run.
+        is_correct: The scorer's decision, or None without a scorer or an output.
+        skipped: Why no faults were injected into this run, or "".
+        verdicts: The number of outputs and guarded actions that were checked.
+        alarms: The objections among them. They are false alarms unless the pipeline made a real mistake.
+        cost: The cost of the run.
+        verification: The part of `cost` that went to verifiers and rejected attempts.
+        spent: The cost of the work that ran live, including the controls.
+        controls: The number of fault-free repetitions.
+        controls_differing: The repetitions whose output or effects were not correct.
+    """
+
+    task_id: str
+    status: str = "succeeded"
+    is_correct: bool | None = None
+    skipped: str = ""
+    verdicts: int = 0
+    alarms: tuple[Catch, ...] = ()
+    cost: Usage = Usage()
+    verification: Usage = Usage()
+    spent: Usage = Usage()
+    controls: int = 0
+    controls_differing: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evaluation:
+    """The records of one evaluation.
+
+    Attributes:
+        pipeline: The name of the pipeline.
+        steps: The names of its steps, in order.
+        mode: "full" runs what follows each fault. "detect" only calls the verifiers and guards at the fault.
+        seed: The seed of the evaluation.
+        has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run did.
+        clean_runs: One record for each task.
+        trials: One record for each fault that changed a value.
+        incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
+        warnings: Limits of the result that a reader must know.
+    """
+
+    pipeline: str
+    steps: tuple[str, ...] = ()
+    mode: Mode = "full"
+    seed: int = 0
+    has_scorer: bool = False
+    clean_runs: tuple[CleanRun, ...] = ()
+    trials: tuple[Trial, ...] = ()
+    incomplete: str = ""
+    warnings: tuple[str, ...] = ()
