@@ -14,6 +14,7 @@ _GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
     "cluster": ("ray", "uvloop", "cryptography"),
+    "archive": ("boto3", "pyarrow"),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
     "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles", "cryptography"),

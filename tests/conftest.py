@@ -5,12 +5,16 @@ from __future__ import annotations
 import fcntl
 import gc
 import os
+import secrets
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, Phase, settings
+
+from tests.s3_server import BUCKET, running_s3
 
 # print_blob: a failing random test prints the line that repeats it. HYPOTHESIS_PROFILE=thorough for a long search by hand.
 settings.register_profile("quick", deadline=None, max_examples=50, print_blob=True, suppress_health_check=[HealthCheck.too_slow])
@@ -45,6 +49,26 @@ def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
 def short_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up on a run that does not stop after half a second."""
     monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 0.5)
+
+
+@pytest.fixture(scope="session")
+def s3_server() -> Iterator[dict[str, str]]:
+    """Start an S3 server, and return the environment variables of its clients."""
+    program = shutil.which("weed")
+    if program is None:
+        pytest.skip("no `weed` is on the PATH; conda-forge has it as seaweedfs")
+    with running_s3(program) as variables:
+        yield variables
+
+
+@pytest.fixture
+def s3(s3_server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
+    """Return the URL of an empty S3 prefix, and point boto3 and pyarrow at its server."""
+    for name in ("AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL_S3"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in s3_server.items():
+        monkeypatch.setenv(name, value)
+    return f"s3://{BUCKET}/{secrets.token_hex(8)}"
 
 
 @pytest.hookimpl(wrapper=True)
