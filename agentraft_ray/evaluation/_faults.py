@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import enum
+import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from random import Random
 from typing import Any, Final, Literal, get_args
 
+from agentraft_ray.evaluation._parts import fields_of
 from agentraft_ray.taxonomy import ErrorType
 
 __all__ = ["NOT_APPLICABLE", "Disruption", "Fault", "FaultContext", "FaultSite"]
@@ -57,9 +60,9 @@ class Fault:
 
     Attributes:
         name: The name in reports and on the command line.
-        change: A function that takes a value and a `FaultContext`, and returns a wrong value or `NOT_APPLICABLE`. It must not
-            modify its argument. The value is a step's output, the text or structured output of a model's response, a tool's
-            result, or a dict with an effect's arguments.
+        change: A function that takes a value and a `FaultContext`, and returns a wrong value or `NOT_APPLICABLE`. The value is
+            a copy of a step's output, the text or structured output of a model's response, a tool's result, or a dict with an
+            effect's arguments.
         error_type: The class of the error in the taxonomy. It is `ErrorType.NONE` for a disruption.
         sites: The places where the fault is injected.
         disruption: The failure that the engine causes.
@@ -93,5 +96,14 @@ class Fault:
         """
         if self.change is None:
             raise TypeError(f"fault {self.name!r} is a disruption and does not change values.")
-        changed = self.change(value, context)
-        return NOT_APPLICABLE if changed is NOT_APPLICABLE or changed == value else changed
+        changed = self.change(copy.deepcopy(value), context)
+        return NOT_APPLICABLE if changed is NOT_APPLICABLE or changed == value or _content(changed) == _content(value) else changed
+
+
+def _content(value: Any) -> Any:
+    """Return a form of the value that also compares equal for NaN and for classes that compare by identity."""
+    if fields := fields_of(value):
+        return type(value), {key: _content(item) for key, item in fields.items()}
+    if type(value) in (list, tuple):
+        return [_content(item) for item in value]
+    return _Marker if isinstance(value, float) and math.isnan(value) else value

@@ -1,0 +1,168 @@
+"""The parts of a structured value, and copies of the value in which one part is replaced."""
+
+from __future__ import annotations
+
+import copy
+import enum
+import functools
+import json
+import typing
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_typed_dict
+from agentraft_ray._values.fitting import Fitting
+from agentraft_ray._values.instances import Family, Misfit, family_of
+
+__all__ = ["Part", "alternatives", "fields_of", "parse_json", "parts_of", "with_fields"]
+
+_SEQUENCES = (list, tuple, set, frozenset)
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """A value, or a field or item inside it.
+
+    Attributes:
+        value: The part itself.
+        path: The field names that lead to the part. Positions in lists are left out.
+        hint: The declared type, or `Any`.
+        put: A function that returns the whole value with another part in this place. It raises `Misfit` if a class rejects that.
+        is_whole: Whether the part is the whole value.
+    """
+
+    value: Any
+    path: tuple[str, ...]
+    hint: Any
+    put: Callable[[Any], Any]
+    is_whole: bool = False
+
+    @property
+    def key(self) -> str:
+        """The name of the innermost field, or an empty string."""
+        return self.path[-1] if self.path else ""
+
+
+def parts_of(value: Any) -> Iterator[Part]:
+    """Yield the value and everything inside it. Text that holds a JSON object or array is followed by the parts of that data."""
+    return _walk(Part(value, (), Any, lambda new: new, is_whole=True))
+
+
+def _walk(part: Part) -> Iterator[Part]:
+    yield part
+    for child in _children(part):
+        yield from _walk(child)
+
+
+def _children(part: Part) -> Iterator[Part]:
+    value = part.value
+
+    def child(item: Any, path: tuple[str, ...], hint: Any, rebuild: Callable[[Any], Any]) -> Part:
+        return Part(item, path, hint, lambda new: part.put(rebuild(new)))
+
+    if (data := parse_json(value)) is not None:
+        yield child(data, part.path, Any, functools.partial(_dump_like, value))
+    elif fields := fields_of(value):
+        for key, item in fields.items():
+            yield child(item, (*part.path, str(key)), _field_hint(part, key), functools.partial(_with_field, value, key))
+    elif type(value) in _SEQUENCES:
+        items = sorted(value, key=repr) if isinstance(value, set | frozenset) else list(value)
+        hint = next((inner[0] for option in alternatives(part.hint) if (inner := typing.get_args(option))), Any)
+        for position, item in enumerate(items):
+            yield child(item, part.path, hint, functools.partial(_with_item, type(value), items, position))
+
+
+def parse_json(value: Any) -> Any:
+    """Return the object or array that a text holds, or None."""
+    if type(value) is not str or not value.lstrip().startswith(("{", "[")):
+        return None
+    try:
+        return json.loads(value)
+    except ValueError:
+        return None
+
+
+def _dump_like(original: str, data: Any) -> str:
+    """Return JSON in the layout of the original, so that the layout does not reveal the fault."""
+    separators = (",", ":") if '":' in original and '": ' not in original else None
+    return json.dumps(data, ensure_ascii=False, indent=2 if "\n" in original.strip() else None, separators=separators)
+
+
+def alternatives(hint: Any) -> list[Any]:
+    """Return the members of a union, or else the type itself."""
+    hint = bare(hint)
+    return [bare(option) for option in typing.get_args(hint)] if typing.get_origin(hint) in UNIONS else [hint]
+
+
+def fields_of(value: Any) -> Mapping[Any, Any]:
+    """Return the entries of a dict or the fields of an instance. Other values have none."""
+    if isinstance(value, dict):
+        return value
+    family = None if isinstance(value, enum.Enum) else _family_of(value.__class__)
+    return {} if family is None else family.apart(value)[0]
+
+
+def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
+    """Return a copy of a dict or an instance with other values in some fields.
+
+    Raises:
+        Misfit: The annotations, the constructor or the validators of the class reject the new values, but not the old ones.
+    """
+    if isinstance(value, dict):
+        copied = copy.copy(value)
+        for key, new in changes.items():
+            copied[key] = new
+        return copied
+    kind = type(value)
+    family = _family_of(kind)
+    assert family is not None
+    fields, rest = family.apart(value)
+    changed = family.together(kind, {**fields, **changes}, rest)
+    if not _matches_annotations(changed) and _matches_annotations(value):
+        raise Misfit(("", "does not match its annotations"))
+    if (original := _construct(family, kind, fields)) is None:
+        return changed
+    if (constructed := _construct(family, kind, {**fields, **changes})) is None:
+        raise Misfit(("", "is rejected by its constructor"))
+    # The constructor also updates derived fields, but one that converts its arguments would convert them a second time.
+    return constructed if family.apart(original)[0] == fields else changed
+
+
+def _with_field(value: Any, key: Any, new: Any) -> Any:
+    return with_fields(value, {key: new})
+
+
+def _with_item(kind: type, items: list[Any], position: int, new: Any) -> Any:
+    return kind([*items[:position], new, *items[position + 1 :]])
+
+
+def _field_hint(part: Part, key: Any) -> Any:
+    kind = next(filter(is_typed_dict, alternatives(part.hint)), None) if isinstance(part.value, dict) else type(part.value)
+    return Any if kind is None else _field_types(kind).get(key, Any)
+
+
+def _construct(family: Family, kind: type, fields: Mapping[str, Any]) -> Any:
+    keys = family.keys(kind)
+    is_pydantic = hasattr(kind, "model_validate")
+    try:
+        return family.make(kind, dict(fields) if is_pydantic else {keys[name]: item for name, item in fields.items() if name in keys})
+    except Exception:  # noqa: BLE001 - a user's constructor can raise anything
+        return None
+
+
+def _matches_annotations(value: Any) -> bool:
+    try:
+        _FITTING.fit(value, type(value))
+    except Misfit:
+        return False
+    return True
+
+
+@functools.lru_cache(maxsize=1024)
+def _field_types(kind: type) -> Mapping[str, Any]:
+    return field_types(kind, {})[0]
+
+
+_family_of = functools.lru_cache(maxsize=1024)(family_of)
+_FITTING = Fitting(_field_types)
