@@ -69,14 +69,16 @@ types: $(READY) ## check types strictly, and that no file was skipped
 	echo "$$printed"; \
 	case "$$printed" in *"no issues found in $$found source files"*) ;; *) echo "mypy did not see all $$found files" >&2; exit 1;; esac
 
-bench: $(READY) ## measure steps/s, latency, log bytes and memory (prints a table and JSON)
-	@$(BIN)/python -m benchmarks overhead $(ARGS)
+bench: $(READY) ## measure the CPU time of a step under realistic loads (ARGS="--against COMMIT ...")
+	@$(BIN)/python -m benchmarks performance $(ARGS)
 
-peers-env: $(READY) ## install LangGraph and DBOS into .venv-peers, for `make peers`
+peers-env: $(READY) ## install LangGraph, DBOS, Restate and Temporal into .venv-peers; needs npm and micromamba
 	@$(BIN)/python -m benchmarks.environments peers
+	@test -d .venv-peers/node_modules || npm install --silent --no-save --ignore-scripts --prefix .venv-peers @restatedev/restate-server@1.7.12
+	@test -d .venv-peers/temporal || micromamba create --yes --quiet --prefix $(abspath .venv-peers/temporal) --channel conda-forge temporalio-cli=1.7.0
 
-peers: peers-env ## compare with LangGraph and DBOS on the same chain (ARGS="--quick ...")
-	@$(BIN)/python -m benchmarks peers $(ARGS)
+peers: peers-env ## compare a step with LangGraph, DBOS, Restate and Temporal; needs Postgres (ARGS="--quick ...")
+	@$(BIN)/python -m benchmarks performance --peers --load word document $(ARGS)
 
 chaos: $(READY) ## kill, stop and stall a live local cluster (ARGS="--quick" for 3 minutes, an hour without)
 	@$(BIN)/python -m benchmarks chaos $(ARGS)

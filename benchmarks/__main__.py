@@ -16,11 +16,9 @@ PROGRAMS = {
     "commands": "How soon does an approval or a cancellation take effect?",
     "million": "Does a run of a million dependent steps end without an error?",
     "chaos": "Does everything hold while processes are killed?",
-    "overhead": "What does a verified, durable step cost in one process?",
+    "performance": "What does a step cost, here and in other systems?",
     "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
-    "throughput": "How many steps per second does a cluster make, and what limits it?",
     "idle": "How much CPU does an idle cluster use?",
-    "peers": "How does it compare with LangGraph and DBOS?",
     "verifiers": "How well and how fast are outputs judged?",
     "actions": "Which failed runs and wrong writes of real agents are caught?",
 }
@@ -28,10 +26,7 @@ PROGRAMS = {
 _EXTRAS = {
     "faults": ("bench",),
     "chaos": ("cluster",),
-    "overhead": ("bench",),
-    "throughput": ("bench", "cluster"),
     "idle": ("bench", "cluster"),
-    "peers": ("bench",),
     "verifiers": ("bench", "grounding"),
     "actions": ("grounding",),
 }
@@ -48,7 +43,7 @@ programs (each has --help, and --quick for a first look):
 examples:
   python -m benchmarks --quick
   python -m benchmarks --live --provider openai --model NAME
-  python -m benchmarks overhead --against ../before
+  python -m benchmarks performance --against ../before
   python -m benchmarks chaos --plan kill9"""
 
 
@@ -77,7 +72,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _usage() -> str:
-    return _USAGE.format(programs="\n".join(f"  {name:<12}{question}" for name, question in PROGRAMS.items()))
+    return _USAGE.format(programs="\n".join(f"  {name:<13}{question}" for name, question in PROGRAMS.items()))
 
 
 if __name__ == "__main__":

@@ -1,30 +1,29 @@
-"""Interleaved measurements of two versions of this repository.
+"""Interleaved measurements of several systems or versions, each in a probe process of its own.
 
-Other load on the machine affects both versions alike, so the ratio within each pair of measurements is the reliable result. Each version
-runs its own copy of the measuring module, so the library's API may differ between them. Only the JSON of requests and results must agree.
+Other load on the machine affects neighbouring measurements alike, so their ratio is the reliable
+result. A probe always runs the benchmark code of this checkout; only the library differs.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 import msgspec
 
-__all__ = ["Checkout", "Comparison", "compared", "comparison_lines", "pairs_by_turns", "serve_turns"]
+__all__ = ["Checkout", "Probe", "interleaved", "serve_turns"]
 
 _ROOT = Path(__file__).resolve().parents[1]
 _PACKAGE = "agentraft_ray"
-_READY = "ready"
-_END_S_MAX = 60.0
+_REPLY = "reply: "  # libraries print to standard output too
+_STOP_TIMEOUT_S = 60.0
 
 T = TypeVar("T")
 
@@ -44,7 +43,7 @@ class Checkout(NamedTuple):
             FileNotFoundError: `version` is neither the root of a checkout nor a commit.
         """
         root = Path(version).resolve()
-        if (root / _PACKAGE / "__init__.py").is_file() and (root / "benchmarks").is_dir():
+        if (root / _PACKAGE / "__init__.py").is_file():
             commit = _git(root, "describe", "--always", "--dirty").decode().strip()
             yield cls(root, f"{root} ({commit or 'no commit'})")
             return
@@ -62,93 +61,64 @@ def _git(root: Path, *arguments: str) -> bytes:
     return b"" if done.returncode else done.stdout
 
 
-class Comparison(msgspec.Struct, frozen=True):
-    """One figure of both: their medians, and the median, the lowest and the highest ratio of the pairs."""
+class Probe:
+    """A process that calls `serve_turns`.
 
-    load: str
-    figure: str
-    here: float
-    there: float
-    ratio: float
-    low: float
-    high: float
-
-
-def pairs_by_turns(
-    checkouts: tuple[Checkout, Checkout], module: str | Path, request: msgspec.Struct, answer: type[T], repetitions: int
-) -> list[tuple[T, T]]:
-    """Start `module` once in each checkout, and let them measure alternately; which one begins changes from pair to pair.
-
-    The module takes `request` as JSON in its only argument and answers as `serve_turns` does. Raises RuntimeError when one ends early.
-    Pass the path of a file to run that same file against both versions, including one that does not contain it.
+    Attributes:
+        description: The text that the process reported when it was ready.
     """
-    with ExitStack() as stack:
-        sides = []
-        for checkout in checkouts:  # two Ray sessions that start concurrently can time out on a small machine
-            sides.append(stack.enter_context(_side(checkout, module, request)))
-            _line(sides[-1])
-        pairs = []
-        for number in range(repetitions):
-            found = {}
-            for index in (0, 1) if number % 2 else (1, 0):
-                found[index] = msgspec.json.decode(_asked(sides[index]), type=answer)
-            pairs.append((found[0], found[1]))
-        return pairs
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+        self.description = self._reply(str)
+
+    @classmethod
+    @contextmanager
+    def started(cls, command: Sequence[str], checkout: Checkout) -> Iterator[Probe]:
+        """Run `command` with the library of `checkout`, and wait until it is ready."""
+        with tempfile.TemporaryDirectory(prefix="probe-") as directory:
+            Path(directory, _PACKAGE).symlink_to(checkout.path / _PACKAGE)
+            Path(directory, "benchmarks").symlink_to(_ROOT / "benchmarks")
+            environment = {**os.environ, "PYTHONPATH": directory}
+            with subprocess.Popen(  # noqa: S603 - our own arguments, no shell
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment, cwd=directory
+            ) as process:
+                try:
+                    yield cls(process)
+                finally:
+                    try:
+                        process.communicate(timeout=_STOP_TIMEOUT_S)  # the probe exits when its input ends
+                    except subprocess.TimeoutExpired:
+                        process.kill()
+
+    def measure(self, request: msgspec.Struct, result: type[T]) -> T:
+        """Request one measurement.
+
+        Raises:
+            RuntimeError: The process has exited.
+        """
+        print(msgspec.json.encode(request).decode(), file=self._process.stdin, flush=True)
+        return self._reply(result)
+
+    def _reply(self, result: type[T]) -> T:
+        for line in self._process.stdout or ():
+            if line.startswith(_REPLY):
+                return msgspec.json.decode(line.removeprefix(_REPLY), type=result)
+        raise RuntimeError(f"A probe exited with status {self._process.wait()}. See its output above.")
 
 
-async def serve_turns(measure: Callable[[], Awaitable[msgspec.Struct]]) -> None:
-    """The measuring side, when it is warm: one measurement and one line of JSON for every line that comes in."""
-    print(_READY, flush=True)
-    while await asyncio.to_thread(sys.stdin.readline):
-        print(msgspec.json.encode(await measure()).decode(), flush=True)
+def interleaved(probes: Mapping[str, Probe], request: msgspec.Struct, result: type[T], repetitions: int) -> dict[str, list[T]]:
+    """Let the probes measure one after another, and reverse their order after each repetition."""
+    samples: dict[str, list[T]] = {name: [] for name in probes}
+    for repetition in range(repetitions):
+        for name in list(probes)[:: -1 if repetition % 2 else 1]:
+            samples[name].append(probes[name].measure(request, result))
+    return samples
 
 
-def compared(load: str, name: str, pairs: Sequence[tuple[T, T]], figure: Callable[[T], float]) -> Comparison:
-    """One figure of all pairs."""
-    found = [(figure(here), figure(there)) for here, there in pairs]
-    ratios = [here / there for here, there in found]
-    here, there = (statistics.median(side) for side in zip(*found, strict=True))
-    return Comparison(load, name, here, there, statistics.median(ratios), min(ratios), max(ratios))
-
-
-def comparison_lines(here: Checkout, there: Checkout, found: Sequence[Comparison]) -> Iterator[str]:
-    """A table of 80 columns."""
-    yield f"A = {here.name}"
-    yield f"B = {there.name}"
-    yield f"{'medians of the repetitions':<39} {'A':>9} {'B':>9} {'A / B':>6} {'of the pairs':>13}"
-    for one in found:
-        what = f"{one.load:<24} {one.figure}"
-        yield f"{what:<39} {one.here:>9,.0f} {one.there:>9,.0f} {one.ratio:>6.2f} {f'{one.low:.2f} to {one.high:.2f}':>13}"
-
-
-@contextmanager
-def _side(checkout: Checkout, module: str | Path, request: msgspec.Struct) -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, *(["-m", module] if isinstance(module, str) else [str(module)]), msgspec.json.encode(request).decode()]
-    environment = {**os.environ, "PYTHONPATH": str(checkout.path)}
-    with subprocess.Popen(  # noqa: S603 - our own arguments, no shell
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=environment, cwd=checkout.path
-    ) as process:
-        try:
-            yield process
-        finally:
-            assert process.stdin is not None
-            process.stdin.close()  # it ends by itself when nothing more can come
-            try:
-                process.wait(_END_S_MAX)
-            except subprocess.TimeoutExpired:
-                process.kill()
-
-
-def _asked(side: subprocess.Popen[str]) -> str:
-    assert side.stdin is not None
-    side.stdin.write("\n")
-    side.stdin.flush()
-    return _line(side)
-
-
-def _line(side: subprocess.Popen[str]) -> str:
-    assert side.stdout is not None
-    line = side.stdout.readline()
-    if not line:
-        raise RuntimeError(f"a measuring process ended with status {side.wait()}; its own words are above")
-    return line
+async def serve_turns(request: type[T], measure: Callable[[T], Awaitable[msgspec.Struct]], description: str = "") -> None:
+    """Report that this process is ready, then answer each request on standard input."""
+    print(_REPLY + msgspec.json.encode(description).decode(), flush=True)
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        sample = await measure(msgspec.json.decode(line, type=request))
+        print(_REPLY + msgspec.json.encode(sample).decode(), flush=True)

@@ -36,7 +36,7 @@ class Environment(NamedTuple):
 
 
 AGENTS = Environment(ROOT / ".venv-agents", ROOT / "tests" / "agents" / "apart" / "requirements.txt", ("--no-deps",), is_above=True)
-PEERS = Environment(ROOT / ".venv-peers", ROOT / "benchmarks" / "peers" / "requirements.txt")
+PEERS = Environment(ROOT / ".venv-peers", ROOT / "benchmarks" / "performance" / "requirements.txt")
 VLLM = Environment(
     ROOT / ".venv-vllm",
     ROOT / "benchmarks" / "verifiers" / "requirements.txt",

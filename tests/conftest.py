@@ -35,7 +35,6 @@ RAY_GROUPS = {
     "tests/hosts/": "own rays",
     "tests/cli/test_cluster_commands.py": "own rays",
     "tests/test_example_audit_documents.py": "own rays",
-    "tests/benchmarks/test_bare_loop.py": "own rays",
 }
 
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 
-from benchmarks.by_turns import Checkout, pairs_by_turns
+from benchmarks.by_turns import Checkout, Probe, interleaved
 from benchmarks.figures_file import write_figures
 from benchmarks.idle.probe import BASELINE, RAY, IdleSample, Request, idle_cluster, measure
 from benchmarks.terminal import table
@@ -37,8 +36,9 @@ def _measure_here(repetitions: int, seconds: float) -> dict[str, list[IdleSample
 def _measure_both(other: str, repetitions: int, seconds: float) -> dict[str, list[IdleSample]]:
     with Checkout.opened() as here, Checkout.opened(other) as there:
         print(f"A = {here.name}\nB = {there.name}", flush=True)
-        pairs = pairs_by_turns((here, there), Path(__file__).with_name("probe.py"), Request(seconds), IdleSample, repetitions)
-    return {"A": [pair[0] for pair in pairs], "B": [pair[1] for pair in pairs]}
+        command = [sys.executable, "-m", "benchmarks.idle.probe"]
+        with Probe.started(command, here) as first, Probe.started(command, there) as second:
+            return interleaved({"A": first, "B": second}, Request(seconds), IdleSample, repetitions)
 
 
 def report(samples: dict[str, list[IdleSample]]) -> str:

@@ -1,10 +1,9 @@
-"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per version, as a script."""
+"""Launch a default cluster, complete one run, and measure its CPU time while it is idle. Runs once per version."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -70,7 +69,7 @@ def idle_cluster() -> Iterator[CpuMeter]:
         assert server is not None
         empty: Any = ray.remote(_EmptyActor).options(num_cpus=0).remote()
         pids |= {"embedded store": [server], "driver": [os.getpid()], BASELINE: [ray.get(empty.pid.remote())]}
-        yield CpuMeter(pids, ray_worker=pids["coordinator actors"][0])
+        yield CpuMeter(pids, rest=RAY)
 
 
 def measure(meter: CpuMeter, seconds: float) -> IdleSample:
@@ -81,10 +80,10 @@ def measure(meter: CpuMeter, seconds: float) -> IdleSample:
     return IdleSample(elapsed, meter.used(before, meter.read()) | {"driver": driver_s})
 
 
-async def _serve(request: Request) -> None:
+async def _serve() -> None:
     with idle_cluster() as meter:
-        await serve_turns(lambda: asyncio.to_thread(measure, meter, request.seconds))
+        await serve_turns(Request, lambda request: asyncio.to_thread(measure, meter, request.seconds))
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(msgspec.json.decode(sys.argv[1], type=Request)))
+    asyncio.run(_serve())

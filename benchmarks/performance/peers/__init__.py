@@ -1,0 +1,1 @@
+"""The same chain of steps in other systems. These modules run in `.venv-peers`."""

@@ -1,0 +1,89 @@
+"""The process that measures one system: ``python -m benchmarks.performance.probe SYSTEM DIRECTORY``."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import os
+import secrets
+import sys
+import time
+from pathlib import Path
+
+import msgspec
+from pydantic_core import to_jsonable_python
+
+from benchmarks.by_turns import serve_turns
+from benchmarks.performance.loads import LOADS, STEPS
+from benchmarks.performance.systems import SYSTEMS, System
+from benchmarks.processes import CpuMeter
+
+__all__ = ["Request", "Sample", "measure"]
+
+
+class Request(msgspec.Struct, frozen=True):
+    """A measurement. `concurrency` runs are kept in progress until `seconds` have passed."""
+
+    load: str
+    concurrency: int
+    seconds: float
+
+
+class Sample(msgspec.Struct, frozen=True):
+    """The result of a measurement.
+
+    Attributes:
+        steps: The number of committed steps.
+        seconds: The time from the start of the first run to the end of the last.
+        cpu_s: The CPU seconds by role in that time.
+        idle_cores: The CPU seconds per second by role just before, without any runs.
+    """
+
+    steps: int
+    seconds: float
+    cpu_s: dict[str, float]
+    idle_cores: dict[str, float]
+
+    def cpu_ms(self, role: str | None = None, *, with_idle: bool = False) -> float:
+        """Return the CPU milliseconds per step of one role, or of all processes."""
+        roles = self.cpu_s if role is None else [role]
+        idle_s = 0 if with_idle else self.seconds
+        return 1000 * sum(self.cpu_s[one] - self.idle_cores[one] * idle_s for one in roles) / self.steps
+
+
+async def measure(system: System, request: Request) -> Sample:
+    """Measure the idle system, then the load.
+
+    Raises:
+        RuntimeError: A run returned a wrong output.
+    """
+    meter = CpuMeter({"program": [os.getpid()], **system.roles}, rest="other")
+    before, started = meter.read(), time.perf_counter()
+    await asyncio.sleep(request.seconds)
+    idle_until, idle_s = meter.read(), time.perf_counter() - started
+    started, runs = time.perf_counter(), 0
+
+    async def keep_running() -> tuple[str, object]:
+        nonlocal runs
+        while True:
+            run_id = f"run-{secrets.token_hex(6)}"
+            output = await system.run(request.load, run_id)
+            runs += 1
+            if time.perf_counter() - started >= request.seconds:
+                return run_id, output
+
+    (run_id, output), *_ = await asyncio.gather(*(keep_running() for _ in range(request.concurrency)))
+    seconds, used = time.perf_counter() - started, meter.used(idle_until, meter.read())
+    if to_jsonable_python(output) != to_jsonable_python(LOADS[request.load].output(run_id, STEPS - 1)):
+        raise RuntimeError(f"Run {run_id} must return the output of its last step, got {output!r:.200}.")
+    return Sample(runs * STEPS, seconds, used, {role: cpu_s / idle_s for role, cpu_s in meter.used(before, idle_until).items()})
+
+
+async def _serve(name: str, directory: Path) -> None:
+    module, _, function = SYSTEMS[name].partition(":")
+    async with getattr(importlib.import_module(f"benchmarks.performance.{module}"), function)(directory) as system:
+        await serve_turns(Request, lambda request: measure(system, request), system.description)
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(sys.argv[1], Path(sys.argv[2])))
