@@ -1,0 +1,161 @@
+"""95 % confidence intervals for clustered and stratified samples.
+
+The intervals of rates generalize the Clopper-Pearson interval, and equal it for independent
+observations. A bound is a quantile of a beta distribution that has the mean and variance of the
+sample after one observation of the unfavorable kind is added (Tiwari, Clegg and Zou, Statistical
+Methods in Medical Research 15 (2006), 547-569). The added observation keeps the coverage when
+errors are so rare that the sample has none.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+__all__ = ["Estimate", "StratumCounts", "clustered_change", "clustered_rate", "percent", "stratified_rate"]
+
+_TAIL = 0.025
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """A rate, or a difference of rates, with its 95 % confidence interval.
+
+    Attributes:
+        value: The estimate as a fraction, or None if there are too few observations.
+        low: The lower bound.
+        high: The upper bound.
+    """
+
+    value: float | None
+    low: float
+    high: float
+
+    def __str__(self) -> str:
+        return "-" if self.value is None else f"{percent(self.value)} % ({percent(self.low)} to {percent(self.high)})"
+
+
+def percent(rate: float) -> str:
+    """Return a rate in percent, without a unit. Only 0 and 1 are shown as 0 and 100.
+
+    >>> [percent(rate) for rate in (0, 0.00012, 0.004, 0.123, 0.9999, 1)]
+    ['0', '0.012', '0.4', '12.3', '99.9', '100']
+    """
+    if rate in (0, 1, -1):
+        return str(round(100 * rate))
+    if abs(rate) < 0.001:
+        return f"{100 * rate:.{1 - math.floor(math.log10(abs(100 * rate)))}f}".rstrip("0")
+    return f"{max(-99.9, min(100 * rate, 99.9)):.1f}"
+
+
+def clustered_rate(observations: Iterable[tuple[str, bool]]) -> Estimate:
+    """Return the share of true values among ``(cluster, value)`` pairs. Only whole clusters are assumed to be independent."""
+    clusters = _totals(observations)
+    if not clusters:
+        return Estimate(None, 0.0, 1.0)
+    hits, size = map(sum, zip(*clusters, strict=True))
+    typical = sum(count**2 for _, count in clusters) / size  # the size of the cluster of a random observation
+    low = _quantile(_TAIL, *_ratio_moments([*clusters, (0, typical)]))
+    high = _quantile(1 - _TAIL, *_ratio_moments([*clusters, (typical, typical)]))
+    return Estimate(hits / size, min(low, hits / size), max(high, hits / size))
+
+
+def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
+    """Return the mean of paired differences (-1, 0 or 1), with a cluster-robust t interval.
+
+    The variance includes one extra difference of each sign, so that it is never zero.
+    """
+    clusters = _totals(differences)
+    if not clusters:
+        return Estimate(None, -1.0, 1.0)
+    total, size = map(sum, zip(*clusters, strict=True))
+    mean, freedom = total / size, len(clusters) - 1
+    if not freedom:
+        return Estimate(mean, -1.0, 1.0)
+    squares = 2 + sum((hits - mean * count) ** 2 for hits, count in clusters) * len(clusters) / freedom
+    t = math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))
+    margin = t * math.sqrt(squares) / size
+    return Estimate(mean, max(-1.0, mean - margin), min(1.0, mean + margin))
+
+
+def _totals(observations: Iterable[tuple[str, int]]) -> list[tuple[int, int]]:
+    values = defaultdict(list)
+    for cluster, value in observations:
+        values[cluster].append(value)
+    return [(sum(found), len(found)) for found in values.values()]
+
+
+def _ratio_moments(clusters: Sequence[tuple[float, float]]) -> tuple[float, float]:
+    hits, size = map(sum, zip(*clusters, strict=True))
+    mean = hits / size
+    return mean, sum((found - mean * count) ** 2 for found, count in clusters) / size**2 * len(clusters) / (len(clusters) + 1)
+
+
+class StratumCounts(NamedTuple):
+    """The size of a stratum, the size of the simple random sample from it, and the hits in that sample."""
+
+    size: int
+    sampled: float
+    hits: float
+
+
+def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
+    """Return the share of hits in a finite population. There is no point estimate until every stratum has been sampled."""
+    total = sum(stratum.size for stratum in strata)
+    low = 1 - _upper_bound([StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata])
+    high = _upper_bound(strata)
+    if not all(stratum.sampled for stratum in strata):
+        return Estimate(None, low, high)
+    value = sum(size * hits / sampled for size, sampled, hits in strata) / total
+    return Estimate(value, min(low, value), max(high, value))
+
+
+def _upper_bound(strata: Sequence[StratumCounts]) -> float:
+    """Return the highest bound that results from adding a hit to one stratum."""
+    total = sum(stratum.size for stratum in strata)
+    known = sum(stratum.hits for stratum in strata)
+    unseen = sum(size - sampled for size, sampled, _ in strata)
+    if not unseen:
+        return known / total
+    bounds = []
+    for chosen in range(len(strata)):
+        mean = variance = 0.0
+        for position, (size, sampled, hits) in enumerate(strata):
+            is_extended = position == chosen or not sampled
+            rate = (hits + 1) / (sampled + 1) if is_extended else hits / sampled
+            mean += (size - sampled) * rate
+            variance += (size - sampled) * size * rate * (1 - rate) / (sampled + 2 if is_extended else sampled)
+        bounds.append(_quantile(1 - _TAIL, mean / unseen, variance / unseen**2))
+    return (known + unseen * max(bounds)) / total
+
+
+def _quantile(level: float, mean: float, variance: float) -> float:
+    """Return a quantile of the beta distribution with this mean and variance."""
+    if variance <= 0 or not 0 < mean < 1:
+        return min(1.0, mean)
+    size = mean * (1 - mean) / variance - 1
+    return _beta_quantile(level, mean * size, (1 - mean) * size) if size > 0 else float(level > 0.5)
+
+
+def _beta_quantile(level: float, a: float, b: float) -> float:
+    low, high = 0.0, 1.0
+    for _ in range(32):
+        middle = (low + high) / 2
+        low, high = (middle, high) if _beta_cdf(middle, a, b) < level else (low, middle)
+    return (low + high) / 2
+
+
+def _beta_cdf(x: float, a: float, b: float) -> float:
+    """Return the regularized incomplete beta function, from its hypergeometric series (DLMF 8.17.8). SciPy is too large for the core."""
+    if x > (a + 1) / (a + b + 2):
+        return 1 - _beta_cdf(1 - x, b, a)
+    scale = math.exp(a * math.log(x) + b * math.log1p(-x) + math.lgamma(a + b) - math.lgamma(a + 1) - math.lgamma(b))
+    total, term, step = 0.0, scale, 0
+    while term > 1e-12 * total:
+        total += term
+        term *= x * (a + b + step) / (a + 1 + step)
+        step += 1
+    return total

@@ -1,0 +1,192 @@
+"""The wording and tables of a report, and their rendering for a terminal."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Sequence
+
+from agentraft_ray.evaluation._intervals import Estimate, percent
+from agentraft_ray.evaluation._suggestions import Suggestion
+from agentraft_ray.evaluation._summary import OUTCOMES, Cell, Comparison, EvaluationSummary
+from agentraft_ray.evaluation._trials import Evaluation, Trial, Usage
+from agentraft_ray.verifier._untrusted_text import coded, written_out
+
+Table = list[list[str]]
+"""Rows of cells. The first row holds the headings."""
+
+MEANINGS = {
+    "recovered": "caught, and the run ended correctly",
+    "stopped": "caught, and the run failed or waits for a human",
+    "harmless": "not caught, but output and effects are correct",
+    "silent": "a wrong output or effect shipped",
+    "detected": "a verifier or guard objected",
+    "missed": "no verifier or guard objected",
+    "inconclusive": "left out of all rates",
+}
+_WIDTH = 100
+_MAX_EXAMPLES = 3
+_MAX_SUGGESTIONS = 3
+_MAX_MATRIX_ROWS = 40
+
+
+def visible(text: str) -> str:
+    """Return a text on one line, with control and direction characters written as code points."""
+    return written_out(" ".join(text.split()), coded)
+
+
+def silent_word(evaluation: Evaluation) -> str:
+    """Return the name of the outcome of a fault that nothing caught."""
+    return OUTCOMES[evaluation.mode][-1]
+
+
+def scope(evaluation: Evaluation) -> str:
+    """Return one sentence about the size and method of an evaluation."""
+    tasks = len({trial.task_id for trial in evaluation.trials})
+    basis = "A scorer" if evaluation.has_scorer else "Equality with the clean run"
+    method = f"{basis} decides what is correct." if evaluation.mode == "full" else "Only verifiers and guards were called."
+    return f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} Intervals are 95 %, clustered by task."
+
+
+def warnings_of(evaluation: Evaluation) -> list[str]:
+    """Return the limits of the result that a reader must know."""
+    found = [f"The evaluation is incomplete: {evaluation.incomplete}"] if evaluation.incomplete else []
+    if skipped := [run for run in evaluation.clean_runs if run.skipped]:
+        first = skipped[0]
+        found.append(f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as {first.task_id}: {first.skipped}")
+    return [*found, *evaluation.warnings]
+
+
+def outcome_table(summary: EvaluationSummary) -> Table:
+    """Return the counts and rates of all outcomes."""
+    arms = [summary.verified, *([summary.unverified] if summary.unverified else [])]
+    names = [name for name in summary.verified.counts if name != "inconclusive" or any(arm.counts[name] for arm in arms)]
+    rows = [[name, *(cell for arm in arms for cell in (f"{arm.counts[name]:,}", str(arm.rates.get(name, ""))))] for name in names]
+    return [["outcome", "faults", "with verification", "faults", "without verification"][: 1 + 2 * len(arms)], *rows]
+
+
+def catchers(cell: Cell) -> str:
+    """Return who caught the faults of a cell."""
+    return ", ".join(f"{name} {count:,}" for name, count in cell.caught_by.items())
+
+
+def cost_table(summary: EvaluationSummary) -> Table:
+    """Return the costs of verification, of recovery and of the evaluation itself."""
+    costs = {
+        "a clean run": summary.clean_cost,
+        "verification, as part of it": summary.verification_cost,
+        "extra for a recovered fault": summary.recovery_cost,
+        "this evaluation in total": summary.spent,
+    }
+    return [["cost of", "tokens", "dollars", "seconds"], *([name, *_amounts(cost)] for name, cost in costs.items() if cost is not None)]
+
+
+def _amounts(cost: Usage, sign: str = "") -> list[str]:
+    return [f"{cost.tokens:{sign},}", f"{cost.usd:{sign},.5f}", f"{cost.seconds:{sign},.3f}"]
+
+
+def false_alarms(summary: EvaluationSummary) -> str:
+    """Return one sentence about the objections in runs without a fault."""
+    if summary.false_alarm_rate.value is None:
+        return "No clean run was checked."
+    sources = ", ".join(f"{name} {count:,}" for name, count in summary.false_alarms.items())
+    detail = f" ({sources}). Some of these objections may be real errors of the pipeline" if sources else ""
+    return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
+
+
+def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
+    """Return one sentence that names the weakest step."""
+    word = silent_word(evaluation)
+    for cell in summary.steps:
+        if cell.step == summary.weakest_step:
+            return f"The weakest step is {cell.step}: {cell.silent:,} of {cell.trials:,} faults were {word}, {cell.silent_rate}."
+    return "No trial was conclusive." if summary.silent_rate.value is None else f"No fault was {word}."
+
+
+def advice(suggestion: Suggestion) -> str:
+    """Return the text that follows the name of a suggested check."""
+    return f"{suggestion.purpose} ({suggestion.silent:,} faults: {', '.join(suggestion.faults)})"
+
+
+def place(trial: Trial) -> str:
+    """Return where a fault was injected."""
+    return f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step {trial.step}, task {trial.task_id}"
+
+
+def example_fields(trial: Trial) -> list[tuple[str, str]]:
+    """Return the labelled details of a silent trial."""
+    fields = {"before": trial.before, "after": trial.after, "result": trial.verified.detail, "reproduce": trial.reproduce}
+    return [(label, text) for label, text in fields.items() if text]
+
+
+def comparison_lines(comparison: Comparison, word: str) -> list[str]:
+    """Return the conclusions of a comparison."""
+    lines = [
+        f"{comparison.verdict.capitalize()}: the {word} rate changed by {_points(comparison.change)}, "
+        f"from {comparison.before} to {comparison.after}.",
+        f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} and {comparison.regressed:,} became {word}."
+        + (f" {comparison.unpaired:,} trials without a conclusive partner are left out." if comparison.unpaired else ""),
+    ]
+    if comparison.cost_change is not None:
+        tokens, usd, seconds = _amounts(comparison.cost_change, "+")
+        lines.append(f"False alarms changed by {_points(comparison.false_alarm_change)}.")
+        lines.append(f"The cost of a clean run changed by {tokens} tokens, {usd} dollars and {seconds} seconds.")
+    return lines
+
+
+def _points(change: Estimate) -> str:
+    value, low, high = (("+" if rate > 0 else "") + percent(rate) for rate in (change.value or 0, change.low, change.high))
+    return f"{value} points ({low} to {high})"
+
+
+def comparison_table(comparison: Comparison, word: str) -> Table:
+    """Return the steps and faults whose results changed."""
+    rows = [[cell.step, cell.fault, f"{cell.pairs:,}", f"{cell.before:,}", f"{cell.after:,}"] for cell in comparison.cells]
+    return [["step", "fault", "pairs", f"{word} before", f"{word} now"], *rows]
+
+
+def render_text(evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None) -> str:
+    """Return the report for a terminal."""
+    word = silent_word(evaluation)
+    blocks = [
+        _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
+        *(_paragraph(f"Warning: {warning}") for warning in warnings_of(evaluation)),
+        _table(outcome_table(summary)),
+        *_matrix(summary, word),
+        _paragraph(f"False alarms: {false_alarms(summary)}"),
+        _table(cost_table(summary)),
+        *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
+        "\n".join(
+            [_paragraph(weakest_step(evaluation, summary))]
+            + [_paragraph(f"Add {one.check}, which {advice(one)}.", "  ") for one in summary.suggestions[:_MAX_SUGGESTIONS]]
+        ),
+    ]
+    if comparison is not None:
+        blocks.append("\n".join(["Compared with the baseline", *(_paragraph(line, "  ") for line in comparison_lines(comparison, word))]))
+        blocks += [_table(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])] if comparison.cells else []
+    return "\n\n".join(blocks)
+
+
+def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
+    worst = sorted(summary.matrix, key=lambda cell: -cell.silent)[:_MAX_MATRIX_ROWS]
+    shown = [cell for cell in summary.matrix if cell in worst]
+    rows = [[cell.step, cell.fault, f"{cell.silent:,} of {cell.trials:,}", catchers(cell)] for cell in shown]
+    if rows:
+        yield _table([["step", "fault", word, "caught by"], *rows])
+    if hidden := len(summary.matrix) - len(shown):
+        yield f"{hidden:,} more rows with fewer {word} faults are in the HTML and JSON reports."
+
+
+def _example(trial: Trial, word: str) -> str:
+    lines = (f"  {label:<10}{visible(text)}" for label, text in example_fields(trial))
+    return "\n".join([visible(f"{word.capitalize()}: {trial.fault} in the {place(trial)}"), *lines])
+
+
+def _paragraph(text: str, indent: str = "") -> str:
+    unbroken = visible(text).replace(" %", "\0%")
+    return textwrap.fill(unbroken, _WIDTH, initial_indent=indent, subsequent_indent=2 * indent, break_on_hyphens=False).replace("\0", " ")
+
+
+def _table(table: Sequence[Sequence[str]]) -> str:
+    rows = [[visible(cell) for cell in row] for row in table]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows)

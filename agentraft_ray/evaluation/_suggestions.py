@@ -1,0 +1,87 @@
+"""The checks that are suggested for faults that nothing caught."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from agentraft_ray.evaluation._trials import Trial
+
+__all__ = ["Suggestion", "suggestions_for"]
+
+
+@dataclass(frozen=True, slots=True)
+class Suggestion:
+    """A check that is made for some of the faults that a step let through. Evaluate again to learn how many it catches.
+
+    Attributes:
+        check: The verifier or guard to add.
+        purpose: What the check should establish.
+        faults: The names of the faults.
+        silent: The number of silent trials with these faults in the step.
+    """
+
+    check: str
+    purpose: str
+    faults: tuple[str, ...]
+    silent: int
+
+
+class _Remedy(NamedTuple):
+    name: str  # as it appears in the verdicts of this check
+    check: str
+    purpose: str
+
+
+_GROUNDING = _Remedy("grounding", "GroundingVerifier()", "rejects numbers, dates and identifiers that are in no source")
+_FAITHFULNESS = _Remedy("faithfulness", "FaithfulnessVerifier()", "rejects sentences that the sources do not support")
+_COMPLETENESS = _Remedy("completeness", "CompletenessVerifier(...)", "rejects outputs that lack the required sections, keys or values")
+_COMPLETION = _Remedy("completion", "CompletionVerifier()", "rejects an agent that gave up or did not finish")
+_SCHEMA = _Remedy("schema", "SchemaVerifier(...)", "rejects outputs that do not have the required form")
+_JUDGE = _Remedy("llm", "LLMVerifier(...)", "asks a model whether the output answers this task, and only this task")
+_OWN = _Remedy("", "CallableVerifier(...)", "compares the output with the task's inputs and the step's calls, in your own code")
+_SOURCE = _Remedy("", "a check of the tool's result", "raises in the tool, or reads again in a guard, if the result is empty or outdated")
+
+_BY_FAULT = {
+    "changed_name": (_FAITHFULNESS,),
+    "invented_claim": (_FAITHFULNESS,),
+    "changed_choice": (_JUDGE,),
+    "refusal": (_COMPLETION, _COMPLETENESS),
+    "empty_result": (_SOURCE,),
+    "stale_result": (_SOURCE,),
+    "tool_error": (_COMPLETION,),
+    "tool_timeout": (_COMPLETION,),
+}
+_BY_CLASS = {
+    "HALLUCINATION": (_GROUNDING, _FAITHFULNESS),
+    "CONTRADICTION": (_FAITHFULNESS,),
+    "INCOMPLETE": (_COMPLETENESS,),
+    "FORMAT": (_SCHEMA,),
+    "GOAL_DRIFT": (_GROUNDING, _JUDGE),
+    "SCOPE_CREEP": (_JUDGE,),
+}
+
+
+def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[Suggestion, ...]:
+    """Return checks for the silent trials of one step. Guards come first, because an effect cannot be undone.
+
+    Args:
+        silent: The trials whose fault nothing caught.
+        present: The names of the verifiers that are known to check the step. They are not suggested again.
+    """
+    groups = defaultdict(list)
+    for trial in silent:
+        groups[_remedy(trial, present)].append(trial)
+    ranked = sorted(groups.items(), key=lambda group: (group[1][0].site != "effect_arguments", -len(group[1]), group[0]))
+    return tuple(
+        Suggestion(remedy.check, remedy.purpose, tuple(sorted({trial.fault for trial in trials})), len(trials)) for remedy, trials in ranked
+    )
+
+
+def _remedy(trial: Trial, present: Collection[str]) -> _Remedy:
+    if trial.site == "effect_arguments":
+        return _Remedy("", f"@guard.before({trial.call})", "compares every argument with the task and a fresh read before the effect runs")
+    options = _BY_FAULT.get(trial.fault) or _BY_CLASS.get(trial.error_type, ())
+    return next((remedy for remedy in options if not (remedy.name and any(remedy.name in name for name in present))), _OWN)
