@@ -1,6 +1,20 @@
 """Fault injection into your own pipeline, and the measured error rate of a batch."""
 
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption, Fault, FaultContext, FaultSite
+from agentraft_ray.evaluation._intervals import Estimate
 from agentraft_ray.evaluation._library import FAULTS
+from agentraft_ray.evaluation._report import EvaluationReport
+from agentraft_ray.evaluation._summary import Comparison, EvaluationSummary
 
-__all__ = ["FAULTS", "NOT_APPLICABLE", "Disruption", "Fault", "FaultContext", "FaultSite"]
+__all__ = [
+    "FAULTS",
+    "NOT_APPLICABLE",
+    "Comparison",
+    "Disruption",
+    "Estimate",
+    "EvaluationReport",
+    "EvaluationSummary",
+    "Fault",
+    "FaultContext",
+    "FaultSite",
+]

@@ -26,8 +26,9 @@ _HEAD = """<meta charset="utf-8"><meta name="viewport" content="width=device-wid
 body { max-width: 72rem; margin: 0 auto; padding: 1rem; background: var(--back); color: var(--text); overflow-wrap: anywhere; }
 h1 { font-size: 1.4rem; margin: 0; } h2 { font-size: 1.05rem; margin: 0 0 .6rem; } h3 { font-size: 1rem; margin: .9rem 0 .2rem; }
 p, ol, dl { margin: .3rem 0; } small, .dim, dt, th { color: var(--dim); font-weight: normal; }
-code { font: 13px/1.6 ui-monospace, Menlo, Consolas, monospace; }
-section { background: var(--card); border: 1px solid var(--line); border-radius: 8px; padding: .9rem 1rem; margin-top: .8rem; min-width: 0; }
+code { font: 13px/1.6 ui-monospace, Menlo, Consolas, monospace; white-space: pre-wrap; }
+section { background: var(--card); border: 1px solid var(--line); border-radius: 8px; padding: .9rem 1rem;
+  margin-top: .8rem; min-width: 0; }
 .columns { display: grid; grid-template-columns: repeat(auto-fit, minmax(min(100%, 15rem), 1fr)); column-gap: .8rem; }
 .columns.wide { grid-template-columns: repeat(auto-fit, minmax(min(100%, 30rem), 1fr)); }
 .figure { font-size: 1.8rem; font-weight: 600; margin-right: .5rem; }

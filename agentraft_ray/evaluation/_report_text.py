@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
 from collections.abc import Iterator, Sequence
 
@@ -31,7 +32,7 @@ _MAX_MATRIX_ROWS = 40
 
 def visible(text: str) -> str:
     """Return a text on one line, with control and direction characters written as code points."""
-    return written_out(" ".join(text.split()), coded)
+    return written_out(re.sub(r"\r?\n|\t", " ", text), coded)
 
 
 def silent_word(evaluation: Evaluation) -> str:
@@ -81,7 +82,8 @@ def cost_table(summary: EvaluationSummary) -> Table:
 
 
 def _amounts(cost: Usage, sign: str = "") -> list[str]:
-    return [f"{cost.tokens:{sign},}", f"{cost.usd:{sign},.5f}", f"{cost.seconds:{sign},.3f}"]
+    usd = "unknown" if cost.tokens and not cost.usd else f"{cost.usd:{sign},.5f}"
+    return [f"{cost.tokens:{sign},}", usd, f"{cost.seconds:{sign},.3f}"]
 
 
 def false_alarms(summary: EvaluationSummary) -> str:
@@ -120,9 +122,9 @@ def example_fields(trial: Trial) -> list[tuple[str, str]]:
 
 def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     """Return the conclusions of a comparison."""
+    change = f"{_points(comparison.change)}, from {comparison.before} to {comparison.after}"
     lines = [
-        f"{comparison.verdict.capitalize()}: the {word} rate changed by {_points(comparison.change)}, "
-        f"from {comparison.before} to {comparison.after}.",
+        f"{comparison.verdict.capitalize()}: the {word} rate changed by {change}.",
         f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} and {comparison.regressed:,} became {word}."
         + (f" {comparison.unpaired:,} trials without a conclusive partner are left out." if comparison.unpaired else ""),
     ]

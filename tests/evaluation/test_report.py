@@ -1,0 +1,133 @@
+"""The statistics, formats and comparison of reports."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import EvaluationReport
+from agentraft_ray.evaluation._intervals import clustered_change, clustered_rate
+from agentraft_ray.evaluation._trials import Evaluation, Usage
+from tests.evaluation.records import evaluation, trial
+
+
+def test_summary_counts() -> None:
+    summary = EvaluationReport(evaluation()).summary
+    assert summary.verified.counts == {"recovered": 9, "stopped": 10, "harmless": 1, "silent": 11, "inconclusive": 9}
+    assert summary.silent_rate.value == 11 / 31
+    assert summary.unverified is not None
+    assert summary.unverified.rates["silent"].value == 1
+    first = summary.matrix[0]
+    assert (first.step, first.fault, first.silent, first.caught_by) == ("extract", "changed_number", 1, {"step:grounding": 9})
+    assert (summary.false_alarm_rate.value, summary.false_alarms) == (0.1, {"rules": 1})
+    assert summary.recovery_cost == Usage(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
+    assert summary.spent.tokens == 400
+    assert summary.weakest_step == "reply"
+    assert [(one.check, one.silent) for one in summary.suggestions] == [("CompletenessVerifier(...)", 10)]
+
+
+def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
+    numbers = [trial(task, "pay", "changed_number", "silent" if task else "recovered") for task in range(5)]
+    argument = replace(trial(0, "pay", "wrong_argument", "silent"), site="effect_arguments", call="refund")
+    summary = EvaluationReport(Evaluation(pipeline="p", trials=(*numbers, argument))).summary
+    assert [one.check for one in summary.suggestions] == ["@guard.before(refund)", "FaithfulnessVerifier()"]
+
+
+def test_text_has_results_and_reproduction() -> None:
+    text = str(EvaluationReport(replace(evaluation(), warnings=("Mind\x1b[2J this.",))))
+    for expected in ("35.5 %", "without verification", "step:grounding 9", "weakest step is reply", "--trial 0/reply/dropped_item", "Mind"):
+        assert expected in text
+    assert "\x1b" not in text
+
+
+def test_json_round_trip(tmp_path: Path) -> None:
+    report = EvaluationReport(evaluation())
+    report.save(tmp_path / "report.json")
+    assert json.loads((tmp_path / "report.json").read_text())["summary"]["silent_rate"]["value"] == 11 / 31
+    assert EvaluationReport.load(tmp_path / "report.json").summary == report.summary
+    report.save(tmp_path / "report.html")
+    with pytest.raises(InvalidConfig, match="JSON report"):
+        EvaluationReport.load(tmp_path / "report.html")
+    with pytest.raises(InvalidConfig, match="must end in"):
+        report.save(tmp_path / "report.pdf")
+
+
+def test_html_escapes_every_text() -> None:
+    attack = '"><img src=x>'
+    hostile = replace(trial(0, attack, attack, "silent", text=attack), task_id=attack, call=attack, reproduce=attack)
+    records = Evaluation(pipeline=attack, trials=(hostile,), warnings=(attack,), incomplete=attack)
+    page = EvaluationReport(records, replace(records, trials=(replace(hostile, verified=trial(0, "", "", "stopped").verified),))).to_html()
+    assert "<img" not in page
+    assert "&lt;img" in page
+
+
+def test_comparison_uses_only_conclusive_pairs() -> None:
+    comparison = EvaluationReport(evaluation("recovered", tasks=12)).compare(EvaluationReport(evaluation())).comparison
+    assert comparison is not None
+    assert (comparison.pairs, comparison.unpaired, comparison.fixed, comparison.regressed) == (31, 26, 10, 0)
+    assert (comparison.change.value, comparison.verdict) == (-10 / 31, "better")
+    assert [(cell.fault, cell.before, cell.after) for cell in comparison.cells] == [("dropped_item", 10, 0)]
+    assert "Worse: the silent rate changed by +32.3 points" in str(EvaluationReport(evaluation(), evaluation("recovered")))
+    assert "No significant change" in str(EvaluationReport(evaluation(), evaluation()))
+
+
+@pytest.mark.parametrize("changes", [{"mode": "detect"}, {"has_scorer": True}, {"trials": ()}])
+def test_incomparable_reports_are_rejected(changes: dict[str, object]) -> None:
+    with pytest.raises(InvalidConfig, match="compared evaluations must"):
+        EvaluationReport(evaluation(), replace(evaluation(), **changes))  # type: ignore[arg-type]
+
+
+def test_max_silent_rate() -> None:
+    report = EvaluationReport(evaluation())
+    report.check(max_silent_rate=0.4)
+    with pytest.raises(AssertionError, match="above the limit of 30"):
+        report.check(max_silent_rate=0.3)
+    with pytest.raises(InvalidConfig, match="between 0 and 1"):
+        report.violation(5)
+
+
+@pytest.mark.parametrize(
+    "records",
+    [
+        Evaluation(pipeline="empty"),
+        replace(evaluation(), incomplete="the budget is used up."),
+        Evaluation(pipeline="p", trials=(trial(0, "a", "negation", "inconclusive"),)),
+    ],
+)
+def test_evaluation_that_shows_too_little_fails_any_limit(records: Evaluation) -> None:
+    report = EvaluationReport(records)
+    assert report.violation(1) is not None
+    assert records.pipeline in str(report)
+    assert records.pipeline in report.to_html()
+
+
+def test_detect_mode_reports_missed_faults() -> None:
+    trials = tuple(replace(trial(n, "a", "negation", "detected" if n else "missed"), unverified=None) for n in range(4))
+    report = EvaluationReport(Evaluation(pipeline="p", mode="detect", trials=trials))
+    assert report.silent_rate.value == 0.25
+    assert "1 of 4 faults were missed" in str(report)
+
+
+@pytest.mark.parametrize(("hits", "size", "low", "high"), [(0, 10, 0, 0.3085), (3, 20, 0.0321, 0.3789), (2, 1000, 0.00024, 0.0072)])
+@pytest.mark.parametrize("copies", [1, 7])
+def test_interval_is_clopper_pearson_of_independent_tasks(hits: int, size: int, low: float, high: float, copies: int) -> None:
+    rate = clustered_rate((str(task), task < hits) for task in range(size) for _ in range(copies))
+    assert (rate.low, rate.high) == pytest.approx((low, high), abs=5e-5)
+
+
+def test_intervals_cover_when_tasks_differ() -> None:
+    random, rates, changes = Random(0), 0, 0
+    for _ in range(300):
+        tasks = [(str(task), random.betavariate(0.3, 2.7)) for task in range(20)]  # the mean is 0.1
+        trials = [(task, rate) for task, rate in tasks for _ in range(random.randint(2, 20))]
+        found = clustered_rate((task, random.random() < rate) for task, rate in trials)
+        change = clustered_change((task, (random.random() < rate) - (random.random() < 0.1)) for task, rate in trials)
+        rates += found.low <= 0.1 <= found.high
+        changes += change.low <= 0 <= change.high
+    assert rates >= 0.95 * 300
+    assert changes >= 0.9 * 300
