@@ -145,6 +145,7 @@ class RunMachine(Run):
             "finished" if finished is not None else "open" if state.parked is None else "parked",
             "" if finished is None else finished.outcome,
             self._commands,
+            state.committed,
         )
         self._index, self._head = state.index, state.head
         self._records, self._decided, self._commands = [], [], []

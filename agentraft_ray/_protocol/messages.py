@@ -384,7 +384,8 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
     The log must have `index` records and the head hash `head`; it has `new_head` afterwards. If the append is refused, drop the
     machine and restore it from the log. `blobs` are (digest, data) of outputs that are not in their record,
-    `needs` the digests of blobs that earlier appends wrote. `decided` are the records as values.
+    `needs` the digests of blobs that earlier appends wrote. `decided` are the records as values. `committed` is the number of
+    committed steps after the append.
     """
 
     token: OwnerToken
@@ -399,3 +400,4 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     status: str
     outcome: str
     commands: Sequence[AnyCommand]
+    committed: int

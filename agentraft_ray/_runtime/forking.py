@@ -32,9 +32,10 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
-from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, RunMeta
-from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict
+from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, NewRun, RunMeta
+from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
@@ -220,7 +221,12 @@ async def fork(logs: RunLogs, run_id: str, step: str, new_id: str, plan: Plan | 
     state = RunState(new_id)
     first = logs.cipher.encrypt(new_id, 0, encode_record(admitted))
     state.apply(admitted, first)
-    created, meta = await logs.store.admit(new_id, logs.admission_of(origin), first, state.head)
+    [answer] = await logs.store.admit_many(
+        [NewRun(new_id, logs.admission_of(origin), first, state.head, label=encode_label(logs.cipher, state))]
+    )
+    if isinstance(answer, StoreError):
+        raise answer
+    created, meta = answer
     if not created:
         state = await _begun(logs, state, meta)
     elif span is not None:
@@ -277,6 +283,7 @@ async def _copy(logs: RunLogs, origin: RunState, shared: Sequence[Record], state
                 claim=expected,
                 blobs=tuple(blobs),
                 status="parked" if todo else "open",
+                committed=state.committed,
             )
         )
         if answer.kind is not AnswerKind.APPENDED:

@@ -24,6 +24,7 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._codec import as_first_written, decode_output, encode_output
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
@@ -150,6 +151,8 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
         ready.taken,
         ready.status,  # type: ignore[arg-type]
         ready.outcome,
+        False,
+        ready.committed,
     )
 
 
@@ -334,7 +337,7 @@ class PendingAdmission:
         if owner:
             unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
             entry, self._claim = logs.claim_entry(run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context)
-        self.new = NewRun(run_id, wanted, stored, head, claim=entry)
+        self.new = NewRun(run_id, wanted, stored, head, claim=entry, label=encode_label(logs.cipher, self.state))
 
     async def settle(self, answer: Admission | StoreError) -> None:
         """Take the store's answer. Raises it if it is an error, and as `RunLogs.refuse_another` does."""

@@ -124,7 +124,7 @@ class SlotBatch:
             keys += chain.from_iterable(map(write.keys.__getitem__, positions))
             items += map(write.items.__getitem__, positions)
         if has_index:
-            keys += (names.open, names.finished)
+            keys += names.index
         self.anchor = keys[0]
         self.mark = names.barrier(parts[0].write.run_ids[parts[0].positions[0]])
         self.parts = parts
@@ -209,6 +209,10 @@ class GroupCommit:
         """Queue a repair of the index of runs. Idempotent; after a crash the next sweep repairs it."""
         self._moves += (move, run_id)
         self._wake()
+
+    def note_end(self, move: str, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
+        """Queue the move "finish" or "keep" of a run whose log expires in `ttl_ms`, by default after the retention."""
+        self.note(f"{move} {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
 
     async def indexed(self) -> None:
         """Wait until all entries so far are in the index. Waits for what is on its way to the server, and for no write after that."""
@@ -354,7 +358,7 @@ class GroupCommit:
 
     async def _index(self, moves: Sequence[str], wait_ms: int = 0) -> None:
         grace = INDEX_GRACE_S * 1_000_000
-        command = pack("EVALSHA", sha1(INDEX), 2, self._keys.open, self._keys.finished, grace, *moves)
+        command = pack("EVALSHA", sha1(INDEX), len(self._keys.index), *self._keys.index, grace, *moves)
         reply = await self._connections.exchange(self._keys.open, command, wait_ms, self._keys.barrier("runs"))
         if isinstance(reply, Exception):
             raise reply

@@ -20,8 +20,10 @@ from agentraft_ray.checkpoint.base import (
 from agentraft_ray.errors import ForeignKey, StoreError
 
 __all__ = [
+    "COUNT",
     "DENIED",
     "DOCUMENTS",
+    "FIELDS",
     "INDEX",
     "KEEP_SAVED",
     "NOTIFY",
@@ -46,7 +48,8 @@ __all__ = [
 
 
 _length = struct.Struct(">I").pack
-_one_record = struct.Struct(">II32sI32sI32sII").pack
+_numbers = struct.Struct(">iI").pack
+_one_record = struct.Struct(">iII32sI32sI32sII").pack
 
 
 @cache
@@ -76,9 +79,10 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
     return [b"%d" % len(elements), *elements]
 
 
-# The keys of the index of runs are the last two of a script. Scores are the server's time in microseconds.
+# The keys of the index of runs (`Keys.index`) are the last five of a script. Scores are the server's time in microseconds. Those of
+# EXPIRY are the times at which logs expire, in milliseconds, because each writer may have its own retention.
 _INDEX_KEYS = """
-local OPEN, FINISHED, now = KEYS[#KEYS - 1], KEYS[#KEYS]
+local EXPIRY, FAILED, CANCELLED, OPEN, FINISHED, now = KEYS[#KEYS - 4], KEYS[#KEYS - 3], KEYS[#KEYS - 2], KEYS[#KEYS - 1], KEYS[#KEYS]
 
 local function next_score()
   if not now then
@@ -88,34 +92,102 @@ local function next_score()
   now = now + 1
   return string.format('%d', now)
 end
+
+local function ms_from_now(ms)
+  if not now then next_score() end
+  return string.format('%d', now / 1000 + ms)
+end
+
+local function unlist(...)
+  for _, key in ipairs({FINISHED, EXPIRY, FAILED, CANCELLED}) do redis.pcall('ZREM', key, ...) end
+end
+
+-- Returns true if more entries may have expired.
+local function unlist_expired()
+  local runs = redis.pcall('ZRANGEBYSCORE', EXPIRY, '-inf', '(' .. ms_from_now(0), 'LIMIT', 0, 1000)
+  if #runs > 0 then unlist(unpack(runs)) end
+  return #runs == 1000
+end
+
+-- Each entry is {run id, score, outcome, expiry}. The keys expire with their last entry.
+local function list_finished(entries)
+  local runs, scores, expiries, keys = {}, {}, {}, {[FINISHED] = true, [EXPIRY] = true}
+  for i, entry in ipairs(entries) do
+    runs[i], scores[2 * i - 1], scores[2 * i], expiries[2 * i - 1], expiries[2 * i] = entry[1], entry[2], entry[1], entry[4], entry[1]
+  end
+  local added = redis.pcall('ZADD', FINISHED, unpack(scores))
+  if type(added) ~= 'number' then return end
+  if added < #runs then  -- an id is used again
+    redis.pcall('ZREM', FAILED, unpack(runs))
+    redis.pcall('ZREM', CANCELLED, unpack(runs))
+  end
+  redis.pcall('ZADD', EXPIRY, unpack(expiries))
+  for _, entry in ipairs(entries) do
+    local key = entry[3] == 'failed' and FAILED or entry[3] == 'cancelled' and CANCELLED
+    if key then keys[key] = redis.pcall('ZADD', key, entry[2], entry[1]) end
+  end
+  redis.pcall('ZREM', OPEN, unpack(runs))
+  unlist_expired()
+  local last = redis.pcall('ZRANGE', EXPIRY, -1, -1, 'WITHSCORES')[2]
+  for key in pairs(last and keys or {}) do redis.pcall('PEXPIREAT', key, string.format('%d', last + 1)) end
+end
 """
 
-# KEYS: open, finished. ARGV: grace in microseconds, then pairs of (move, run id).
+# KEYS: the index. Returns 1 if expired entries remain and it must be called again, else 0; then the sizes of the finished parts.
+COUNT = f"""{_INDEX_KEYS}
+return {{unlist_expired() and 1 or 0, redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED), redis.call('ZCARD', CANCELLED)}}
+"""
+
+# KEYS: hashes. ARGV: fields. Returns the values of each hash; a key of another type has none.
+FIELDS = """
+local found = {}
+for i, key in ipairs(KEYS) do
+  found[i] = redis.pcall('HMGET', key, unpack(ARGV))
+  if found[i].err then
+    if not string.find(found[i].err, 'WRONGTYPE', 1, true) then return found[i] end
+    found[i] = {}
+  end
+end
+return found
+"""
+
+# KEYS: the index. ARGV: grace in microseconds, then pairs of (move, run id).
 # An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
 # renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
 # earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
-# is tried again after its end.
+# is tried again after its end. "finish" and "keep" are followed by the milliseconds until the log expires, and the outcome.
 INDEX = f"""{_INDEX_KEYS}
-local GRACE = tonumber(ARGV[1])
+local GRACE, entries = tonumber(ARGV[1]), {{}}
+
+local function list_entries()
+  if #entries > 0 then list_finished(entries) end
+  entries = {{}}
+end
+
 for i = 2, #ARGV, 2 do
-  local how, run = ARGV[i], ARGV[i + 1]
+  local run, how, ttl_ms, outcome = ARGV[i + 1], string.match(ARGV[i], '^(%a+) ?(%d*) ?(.*)')
+  if #entries == 200 or how ~= 'finish' then list_entries() end
   local score, since = next_score(), redis.call('ZSCORE', OPEN, run)
   if how == 'open' then
     if not since or now - since > GRACE then redis.call('ZADD', OPEN, score, run) end
   elseif how == 'finish' or how == 'keep' then
     local ended = redis.call('ZSCORE', FINISHED, run)
     local is_earlier = how == 'finish' and since and ended and tonumber(ended) < tonumber(since)
-    if not ended or is_earlier then redis.call('ZADD', FINISHED, score, run) end
-    redis.call('ZREM', OPEN, run)
+    if not ended or is_earlier then
+      entries[#entries + 1] = {{run, score, outcome, ms_from_now(ttl_ms)}}
+    else
+      redis.call('ZREM', OPEN, run)
+    end
   elseif how == 'sweep' then
     if since and now - since > GRACE then redis.call('ZREM', OPEN, run) end
   elseif how == 'drop' then
-    redis.call('ZREM', FINISHED, run)
+    unlist(run)
   elseif how == 'reopen' then
     redis.call('ZADD', OPEN, score, run)
-    redis.call('ZREM', FINISHED, run)
+    unlist(run)
   end
 end
+list_entries()
 return 1
 """
 
@@ -123,9 +195,10 @@ return 1
 # ARGV: retention ms, tombstone ms, inbox limit, number of items, all items in one string (as arguments of their own they cost Valkey
 # more than all the rest), and 1 if the script keeps the index too. On a Redis Cluster it cannot: the index is in another slot.
 # An item = its `Op` in one byte, then its fields (see `frame`). A list = its length, then its elements; blobs = a list of name, data ...
-#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token, expected token, index (four bytes),
-#          append id, head, new head, number of records (four bytes), records; if wide: outcome, blobs, needed blobs, taken commands
-#   ADMIT  admission, records, head, nonce, owner token, append id, blobs
+#   APPEND three bytes: wide (0/1; 2 = it reopens the run), status, lease valid (0/1); token, expected token, committed steps (four
+#          bytes, signed), index (four bytes), append id, head, new head, number of records (four bytes), records;
+#          if wide: outcome, blobs, needed blobs, taken commands
+#   ADMIT  admission, records, head, nonce, owner token, append id, label, blobs
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
 #   DELETE, META  nothing
 #   PUT    name, data
@@ -231,11 +304,11 @@ end
 local function run_id(at) return string.match(KEYS[at], '{([^}]*)') end
 
 -- The index is a list of hints that readers correct: no append fails because of it. Runs that end are moved together.
-local ended, ended_at = {}, {}
+local ended = {}
 
 local function list_ended()
-  if #ended > 0 and type(try('ZADD', FINISHED, unpack(ended_at))) == 'number' then try('ZREM', OPEN, unpack(ended)) end
-  ended, ended_at = {}, {}
+  if #ended > 0 then list_finished(ended) end
+  ended = {}
 end
 
 local function finish(at, outcome, head, token, append_id, has_more)
@@ -245,8 +318,7 @@ local function finish(at, outcome, head, token, append_id, has_more)
     if k ~= 2 then call('PEXPIRE', KEYS[at + k], RETENTION_MS) end
   end
   if HAS_INDEX then
-    local run = run_id(at)
-    ended[#ended + 1], ended_at[#ended_at + 1], ended_at[#ended_at + 2] = run, next_score(), run
+    ended[#ended + 1] = {run_id(at), next_score(), outcome, ms_from_now(RETENTION_MS)}
     if #ended == 200 then list_ended() end
   end
 end
@@ -254,7 +326,7 @@ end
 local function reopen(at)
   if HAS_INDEX then
     list_ended()
-    if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then try('ZREM', FINISHED, run_id(at)) end
+    if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then unlist(run_id(at)) end
   end
   redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
@@ -299,15 +371,15 @@ local function refusal(at, m, wide, leased, token, expected, position, append_id
 end
 
 local function append()
-  local wide, status, leased, token, expected, position, append_id, head, new_head, count, outcome, blobs, needs, taken
-  wide, status, leased, token, expected, position, append_id, head, new_head, count, cursor =
-    unpack_fields('>BBBI4c0I4c0I4I4c0I4c0I4c0I4', items, cursor)
+  local wide, status, leased, token, expected, committed, position, append_id, head, new_head, count, outcome, blobs, needs, taken
+  wide, status, leased, token, expected, committed, position, append_id, head, new_head, count, cursor =
+    unpack_fields('>BBBI4c0I4c0i4I4I4c0I4c0I4c0I4', items, cursor)
   local at, records = take_keys(wide > 0 and 6 or 3), count == 1 and {take()} or take_many(count)
   if wide > 0 then outcome, blobs, needs, taken = take(), take_list(), take_list(), take_list() end
   local meta, log = KEYS[at], KEYS[at + 1]
   status = STATUS[status]
 
-  local m = try('HMGET', meta, 'token', 'status', 'head', 'size')
+  local m = try('HMGET', meta, 'token', 'status', 'head', 'size', 'committed')
   if m[1] ~= expected or m[2] ~= 'open' or m[3] ~= head or leased == 1 or count == 0 or try('LLEN', log) ~= position then
     local answer = refusal(at, m, wide, leased, token, expected, position, append_id, head)
     if answer then return answer end
@@ -323,19 +395,22 @@ local function append()
     for i = 1, #taken do call('HDEL', KEYS[at + 4], taken[i]) end
   end
   size = format('%d', size + push_all(log, records))
+  committed = committed < 0 and m[5] or format('%d', committed)
   if expected == token and m[2] == status and wide == 0 then
-    call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size)
+    call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'committed', committed)
     return 1
   end
   if status ~= 'finished' then outcome = '' end
-  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'token', token, 'status', status, 'outcome', outcome)
+  call('HSET', meta, 'last', append_id, 'head', new_head, 'size', size, 'committed', committed, 'token', token, 'status', status,
+    'outcome', outcome)
   if status == 'finished' then finish(at, outcome, new_head, token, append_id, has_more) end
   return 1
 end
 
 local function admit()
   local at = take_keys(6)
-  local admission, records, head, nonce, token, append_id, blobs = take(), take_list(), take(), take(), take(), take(), take_list()
+  local admission, records, head, nonce, token, append_id = take(), take_list(), take(), take(), take(), take()
+  local label, blobs = take(), take_list()
   if try('EXISTS', unpack(KEYS, at, at + 5)) ~= 0 then
     local present = describe(at, 0)
     if present[1] ~= 'missing' then
@@ -352,7 +427,7 @@ local function admit()
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
   call('HSET', KEYS[at], 'token', token, 'last', append_id, 'status', 'open', 'head', head, 'size', size,
-    'admission', admission, 'nonce', nonce)
+    'admission', admission, 'nonce', nonce, 'committed', '0', 'label', label)
   return 1
 end
 
@@ -436,7 +511,7 @@ local key, denied = KEYS[1], {}
 if not redis.acl_check_cmd then return denied end
 for _, words in ipairs({
   {'TYPE', key}, {'EXISTS', key}, {'GET', key}, {'SET', key, '1', 'PX', '1'}, {'PEXPIRE', key, '1'}, {'PERSIST', key},
-  {'UNLINK', key}, {'DEL', key},
+  {'UNLINK', key}, {'DEL', key}, {'PEXPIREAT', key, '1'}, {'PTTL', key}, {'ZCARD', key},
   {'HMGET', key, '1'}, {'HGET', key, '1'}, {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
   {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'}, {'LINDEX', key, '0'}, {'RPUSH', key, '1'},
   {'LPOS', key, '1'}, {'ZADD', key, '1', '1'}, {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
@@ -489,6 +564,11 @@ class Keys:
         self.prefix = prefix
         self.open = f"{prefix}:{{runs}}:open"
         self.finished = f"{prefix}:{{runs}}:finished"
+        self.parts = {part: f"{prefix}:{{runs}}:{part}" for part in ("failed", "cancelled")} | {
+            "unfinished": self.open,
+            "finished": self.finished,
+        }
+        self.index = (f"{prefix}:{{runs}}:expiry", *self.parts.values())
         self.documents = f"{prefix}:{{{DOCUMENTS}}}"
 
     def run(self, run_id: str) -> RunKeys:
@@ -519,7 +599,7 @@ class Keys:
 
     def is_ours(self, key: str) -> bool:
         """Whether a key is one that this registry can make."""
-        if key in {self.open, self.finished, self.documents}:
+        if key in {*self.index, self.documents}:
             return True
         head, _, rest = key.partition(":{")
         inside, _, suffix = rest.partition("}")
@@ -548,9 +628,9 @@ def append_item(entry: AppendEntry, leased: bool, keys: Keys) -> tuple[bytes, tu
     item = _append_header(wide, entry.status, leased, entry.token, entry.claim)
     name, head, new_head, records = entry.append_id, entry.head, entry.new_head, entry.records
     if len(records) == 1 and len(name) == len(head) == len(new_head) == 32:  # most are; the same bytes as below
-        item += _one_record(entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])) + records[0]
+        item += _one_record(entry.committed, entry.index, 32, name, 32, head, 32, new_head, 1, len(records[0])) + records[0]
     else:
-        item += _length(entry.index) + frame((name, head, new_head)) + _length(len(records)) + frame(records)
+        item += _numbers(entry.committed, entry.index) + frame((name, head, new_head)) + _length(len(records)) + frame(records)
     if not wide:
         return item, keys.core(entry.run_id)
     taken = [command_id.encode() for command_id in entry.taken]
@@ -562,7 +642,7 @@ def admit_item(new: NewRun, nonce: bytes) -> bytes:
     """The item of an admission; `nonce` identifies our own retry."""
     claim = new.claim
     token, head, append_id = (NO_OWNER, new.head, b"") if claim is None else (claim.token, claim.new_head, claim.append_id)
-    fields = (new.admission, *frame_list(new.records), head, nonce, _packed(token), append_id, *frame_list(_flat(new.blobs)))
+    fields = (new.admission, *frame_list(new.records), head, nonce, _packed(token), append_id, new.label, *frame_list(_flat(new.blobs)))
     return Op.ADMIT + frame(fields)
 
 

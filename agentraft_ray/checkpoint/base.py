@@ -34,6 +34,7 @@ __all__ = [
     "Command",
     "NewRun",
     "PruneReport",
+    "RunBrief",
     "RunMeta",
     "RunPart",
     "RunPlace",
@@ -51,7 +52,8 @@ LEASE_REVOKED_S = 24 * 3600  # how long an owner that was declared dead cannot r
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
-RunPart = Literal["unfinished", "finished"]
+RunPart = Literal["unfinished", "finished", "failed", "cancelled"]
+"""A part of the index of runs. "failed" and "cancelled" are the finished runs with these outcomes."""
 
 MAX_QUEUE_ENTRIES = 50_000
 """The number of entries that the queue of an owner keeps. Older entries are dropped."""
@@ -84,7 +86,7 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     With a random `nonce` it can be sent again after an unknown outcome: the run that it made the first time is `created` then too.
     `claim` = the append by which its first owner takes it, with records only. A store may write it together with a run that it creates,
-    which saves a write; the answer's `meta` shows whether it has.
+    which saves a write; the answer's `meta` shows whether it has. `label` is opaque data for lists; see `RunStore.list_labels`.
     """
 
     run_id: str
@@ -94,6 +96,7 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blobs: tuple[tuple[bytes, bytes], ...] = ()
     nonce: bytes = b""
     claim: AppendEntry | None = None
+    label: bytes = b""
 
     @property
     def records(self) -> tuple[bytes, ...]:
@@ -116,7 +119,7 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     `taken` are ids of commands that leave the inbox with this append. `status` is the run's status after it.
 
     A finished run takes an append only if it `reopens` it: its log and its tombstone then no longer expire, and unread commands in its
-    inbox are gone.
+    inbox are gone. `committed` is the number of committed steps after the append, for lists; -1 keeps the previous number.
     """
 
     run_id: str
@@ -133,6 +136,7 @@ class AppendEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     status: RunStatus = "open"
     outcome: str = ""
     reopens: bool = False
+    committed: int = -1
 
 
 class AnswerKind(str, Enum):
@@ -174,6 +178,20 @@ class RunPlace(NamedTuple):
 
     number: int
     run_id: str
+
+
+class RunBrief(NamedTuple):
+    """The data of one line in a list of runs. A field that the store does not keep is empty, and readers then use the log.
+
+    Attributes:
+        label: `NewRun.label`.
+        committed: The latest `AppendEntry.committed`, or None.
+        last: The last record, unless it is also the first.
+    """
+
+    label: bytes = b""
+    committed: int | None = None
+    last: bytes = b""
 
 
 @dataclass
@@ -264,7 +282,7 @@ class RunStore(ABC):
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Admit many runs at once, each answered alone and in order; errors are values. Raises InvalidConfig for a bad run id.
 
-        This one forgets `claim` and `nonce`; a store that may get the same admissions twice needs its own.
+        This one forgets `claim`, `label` and `nonce`; a store that may get the same admissions twice needs its own.
         """
         return await _each(self.admit(new.run_id, new.admission, new.record, new.head, new.blobs) for new in admissions)
 
@@ -387,6 +405,18 @@ class RunStore(ABC):
         A shorter answer means that there are no more. What goes from one part to the other meanwhile is seen in at least one of them
         by who reads the unfinished ones first; a run that finished just now may still be missing among the finished ones.
         """
+
+    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
+        """Return the result of `list_runs` with the `NewRun.label` of each run, or b"" for a run without a label."""
+        return [(place, b"") for place in await self.list_runs(part, count, before)]
+
+    async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
+        """Return the data that lists show for these runs, in order. `RunBrief.last` is the last record as of the given meta."""
+        return [RunBrief() for _ in runs]
+
+    @abstractmethod
+    async def count_finished(self) -> dict[RunPart, int]:
+        """Return the number of runs in the parts "finished", "failed" and "cancelled", without reading the runs."""
 
     @abstractmethod
     async def delete_run(self, run_id: str) -> int:

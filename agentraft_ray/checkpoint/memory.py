@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -24,6 +24,7 @@ from agentraft_ray.checkpoint.base import (
     AppendEntry,
     Command,
     NewRun,
+    RunBrief,
     RunMeta,
     RunPart,
     RunPlace,
@@ -53,6 +54,8 @@ class RunRow:
     outcome: str = ""
     nonce: bytes = b""
     number: int = 0
+    label: bytes = b""
+    committed: int = 0
     inbox: dict[str, bytes] = field(default_factory=dict)
     command_ids: set[str] = field(default_factory=set)
 
@@ -84,6 +87,7 @@ class LogTable:
         self.runs: dict[str, RunRow] = {}
         self.tombstones: dict[str, Tombstone] = {}
         self.finished_at: dict[str, float] = {}
+        self.outcomes: Counter[str] = Counter()  # of the runs in `finished_at`
         self.leases: dict[str, float] = {}
         self.revoked: dict[str, float] = {}
         self.queues: dict[str, deque[tuple[int, str]]] = {}  # owner -> (position, run id)
@@ -152,6 +156,8 @@ class LogTable:
         row.token, row.head, row.last_append, row.status = entry.token, entry.new_head, entry.append_id, entry.status
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
+        if entry.committed >= 0:
+            row.committed = entry.committed
         if entry.status == "finished":
             self._finish(entry.run_id, row, entry.outcome)
 
@@ -161,11 +167,13 @@ class LogTable:
         until = now + max(self.limits.idempotency_ttl_s, self.limits.retention_s)
         self.tombstones[run_id] = Tombstone(row.admission, outcome, row.head, row.token, row.last_append, until)
         self.finished_at[run_id] = now
+        self.outcomes[outcome] += 1
         row.number = next(self._numbers)
 
     def _reopen(self, run_id: str, row: RunRow) -> None:
         """The opposite of `_finish`."""
         del self.tombstones[run_id], self.finished_at[run_id]
+        self.outcomes[row.outcome] -= 1
         row.outcome, row.number = "", next(self._numbers)
         row.inbox.clear()
         self.runs[run_id] = self.runs.pop(run_id)  # the newest of the unfinished ones
@@ -232,7 +240,20 @@ class LogTable:
         return list(itertools.islice((place for place in places if before is None or place < before), count))
 
     def _is_in(self, part: RunPart, run_id: str) -> bool:
-        return (self.runs[run_id].status == "finished") == (part == "finished")
+        row = self.runs[run_id]
+        return part in {"finished", row.outcome} if row.status == "finished" else part == "unfinished"
+
+    def count_finished(self) -> dict[RunPart, int]:
+        """Return the number of finished runs by part."""
+        self._forget_expired()
+        return {"finished": len(self.finished_at), "failed": self.outcomes["failed"], "cancelled": self.outcomes["cancelled"]}
+
+    def brief(self, run_id: str, index: int) -> RunBrief:
+        """Return the brief of a run whose log had `index` records."""
+        row = self._row(run_id)
+        if row is None:
+            return RunBrief()
+        return RunBrief(row.label, row.committed, row.records[index - 1] if 1 < index <= len(row.records) else b"")
 
     # --- commands and leases -------------------------------------------------------------------------------------------------
 
@@ -313,6 +334,7 @@ class LogTable:
         return self.clock() >= self.finished_at[run_id] + self.limits.retention_s
 
     def _drop(self, run_id: str) -> None:
+        self.outcomes[self.runs[run_id].outcome] -= 1
         del self.runs[run_id], self.finished_at[run_id]
 
     def _forget_expired(self) -> None:
@@ -371,6 +393,8 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
 
     def _admit(self, new: NewRun) -> Admission:
         admission = self.table.admit(check_run_id(new.run_id), new.admission, new.record, new.head, new.blobs, new.nonce)
+        if admission.created:
+            self.table.runs[new.run_id].label = new.label
         if admission.created and new.claim is not None and self.append_now([new.claim]):
             return Admission(True, self.table.runs[new.run_id].meta())
         return admission
@@ -503,6 +527,21 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """See `RunStore.list_runs`."""
         with self._turn:
             return self.table.list_runs(part, count, before)
+
+    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
+        """See `RunStore.list_labels`."""
+        with self._turn:
+            return [(place, self.table.runs[place.run_id].label) for place in self.table.list_runs(part, count, before)]
+
+    async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
+        """See `RunStore.briefs`."""
+        with self._turn:
+            return [self.table.brief(run_id, meta.index) for run_id, meta in runs]
+
+    async def count_finished(self) -> dict[RunPart, int]:
+        """See `RunStore.count_finished`."""
+        with self._turn:
+            return self.table.count_finished()
 
     async def delete_run(self, run_id: str) -> int:
         """See `RunStore.delete_run`."""

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mappi
 from copy import copy
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar
 
 from redis.exceptions import NoScriptError, RedisError
 
@@ -26,8 +26,10 @@ from agentraft_ray.checkpoint._redis_client import connect
 from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, parse_durability, verify_durability
 from agentraft_ray.checkpoint._redis_url import parse_url
 from agentraft_ray.checkpoint._scripts import (
+    COUNT,
     DENIED,
     DOCUMENTS,
+    FIELDS,
     INDEX,
     KEEP_SAVED,
     NOTIFY,
@@ -56,6 +58,7 @@ from agentraft_ray.checkpoint.base import (
     AppendEntry,
     Command,
     NewRun,
+    RunBrief,
     RunMeta,
     RunPart,
     RunPlace,
@@ -304,7 +307,7 @@ _CHUNK = 500  # runs looked at in one round trip of a sweep
 
 
 class RunIndex:
-    """Two sorted sets, scored by the server's time in microseconds: the runs that are not finished, and those that are."""
+    """A sorted set for each `RunPart`, scored by the server's time in microseconds. Entries are hints, which readers correct."""
 
     def __init__(self, calls: ServerCalls, keys: Keys) -> None:
         self._calls = calls
@@ -331,27 +334,32 @@ class RunIndex:
             found += await self._in_part(here, "finished", names)
         return found
 
-    async def list_runs(self, part: RunPart, count: int, before: RunPlace | None) -> list[RunPlace]:
-        """See `RunStore.list_runs`."""
+    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None) -> list[tuple[RunPlace, bytes]]:
+        """See `RunStore.list_labels`."""
         here = await self._indexed()
-        found: list[RunPlace] = []
+        found: list[tuple[RunPlace, bytes]] = []
         while len(found) < count:
-            places = await self._places(self._key(part), min(_CHUNK, count), before)
+            places = await self._places(self._keys.parts[part], min(_CHUNK, count), before)
             if not places:
                 break
             before = places[-1]
-            in_part = set(await self._in_part(here, part, [place.run_id for place in places]))
-            found += [place for place in places if place.run_id in in_part]
+            labels = await self._in_part(here, part, [place.run_id for place in places], with_labels=True)
+            found += [(place, labels[place.run_id]) for place in places if place.run_id in labels]
         return found[:count]
+
+    async def count_finished(self) -> dict[RunPart, int]:
+        """See `RunStore.count_finished`."""
+        await self._indexed()
+        while True:
+            has_more, finished, failed, cancelled = await self._calls.run_script(COUNT, self._keys.index, ())
+            if not has_more:
+                return {"finished": finished, "failed": failed, "cancelled": cancelled}
 
     async def _indexed(self) -> LoopState:
         """Waits until the index has all entries of this process."""
         here = await self._calls.here()
         await here.writer.indexed()
         return here
-
-    def _key(self, part: RunPart) -> str:
-        return self._keys.open if part == "unfinished" else self._keys.finished
 
     async def _places(self, key: str, count: int, before: RunPlace | None) -> list[RunPlace]:
         """The next entries of the index, stale ones included; those of one score are ordered by name."""
@@ -365,37 +373,50 @@ class RunIndex:
         found = await self._calls.read(lambda client: client.zrange(key, newest, oldest, **words), key)
         return [RunPlace(int(score), name.decode()) for name, score in found]
 
-    async def _in_part(self, here: LoopState, part: RunPart, run_ids: Sequence[str]) -> list[str]:
-        """Those that belong to this part; the others are queued for their move."""
-        found: list[str] = []
-        for run_id, status in zip(run_ids, await self._statuses(run_ids), strict=True):
-            if part == "finished":
-                if status == b"finished":
-                    found.append(run_id)
-                else:
-                    here.writer.note("drop" if status is None else "reopen", run_id)
+    async def _in_part(self, here: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False) -> dict[str, bytes]:
+        """Return the runs that belong to this part, and their labels if requested. The others are queued for their move."""
+        found: dict[str, bytes] = {}
+        fields = ("status", "label") if with_labels else ("status",)
+        for run_id, values in zip(run_ids, await self.fields(run_ids, fields), strict=True):
+            status = values[0] if values else None
+            if status is not None and (status == b"finished") == (part != "unfinished"):
+                found[run_id] = values[1] or b"" if with_labels else b""
+            elif part != "unfinished":
+                here.writer.note("drop" if status is None else "reopen", run_id)
             elif status is None:
                 here.writer.note("sweep", run_id)
-            elif status == b"finished":
-                here.writer.note("finish", run_id)
             else:
-                found.append(run_id)
+                await self._note_end(here, run_id)
         return found
 
-    async def _statuses(self, run_ids: Sequence[str]) -> list[bytes | None]:
-        async def ask(client: Any) -> list[bytes | None]:
+    async def _note_end(self, here: LoopState, run_id: str) -> None:
+        """Move a finished run with the expiry that its writer chose."""
+        key = self._keys.run(run_id).meta
+        outcome, ttl_ms = await self._calls.read(
+            lambda client: client.pipeline(transaction=False).hget(key, "outcome").pttl(key).execute(), key
+        )
+        if ttl_ms > 0:
+            here.writer.note_end("finish", run_id, (outcome or b"").decode(), ttl_ms)
+
+    async def fields(self, run_ids: Sequence[str], names: Sequence[str]) -> list[list[bytes | None]]:
+        """Return fields of the runs' meta hashes. The list of a key with a foreign type is empty."""
+        keys = [self._keys.core(run_id)[0] for run_id in run_ids]
+        if keys and not (await self._calls.here()).connections.is_cluster:
+            return list(await self._calls.run_script(FIELDS, keys, names))
+
+        async def ask(client: Any) -> list[list[bytes | None]]:
             pipeline = client.pipeline(transaction=False)
-            for run_id in run_ids:
-                pipeline.hget(self._keys.run(run_id).meta, "status")
-            return [_status(one) for one in await pipeline.execute(raise_on_error=False)]
+            for key in keys:
+                pipeline.hmget(key, names)
+            return [_unless_foreign(one) or [] for one in await pipeline.execute(raise_on_error=False)]
 
         return await self._calls.read(ask, "")
 
 
-def _status(reply: Any) -> bytes | None:
+def _unless_foreign(reply: Any) -> Any:
     """A foreign value at one run's key must not hide the others; that run shows its ForeignKey when it is asked for."""
     if not isinstance(reply, Exception):
-        return cast("bytes | None", reply)
+        return reply
     if is_foreign_type(reply):
         return None
     raise reply  # an error is no proof that the run does not exist
@@ -453,7 +474,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def open(self) -> None:
         """See `RunStore.open`. Raises ForeignKey, and StoreError where the user lacks a permission."""
         await self._calls.revive()
-        for key, ours in ((self.keys.open, b"zset"), (self.keys.finished, b"zset"), (self.keys.documents, b"hash")):
+        for key, ours in (*((key, b"zset") for key in self.keys.index), (self.keys.documents, b"hash")):
             kind = await self._calls.ask_as_writer(key, pack("TYPE", key))
             if kind not in {b"none", ours}:
                 raise ForeignKey(f"key {key!r} holds a {kind.decode()}, which is not ours; choose another prefix=", key=key)
@@ -496,8 +517,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             answer = admission_of(run_id, _raised(reply), self._calls.shown_url)
         except StoreError as error:
             return error
-        if answer.meta.status == "finished":
-            here.writer.note("drop" if answer.meta.expired else "keep", run_id)
+        if answer.meta.expired:
+            here.writer.note("drop", run_id)
+        elif answer.meta.status == "finished":
+            here.writer.note_end("keep", run_id, answer.meta.outcome)
         return answer
 
     async def append(self, entry: AppendEntry) -> Answer:
@@ -524,8 +547,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         replies = await here.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
         if here.connections.is_cluster:  # elsewhere the script has moved them in the index
             for entry, reply in zip(entries, replies, strict=True):
-                if reply == 1 and (entry.status == "finished" or entry.reopens):
-                    here.writer.note("finish" if entry.status == "finished" else "reopen", entry.run_id)
+                if reply == 1 and entry.status == "finished":
+                    here.writer.note_end("finish", entry.run_id, entry.outcome)
+                elif reply == 1 and entry.reopens:
+                    here.writer.note("reopen", entry.run_id)
         url = self._calls.shown_url
         return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
 
@@ -669,7 +694,32 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
         """See `RunStore.list_runs`."""
-        return await self._index.list_runs(part, count, before)
+        return [place for place, _ in await self.list_labels(part, count, before)]
+
+    async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
+        """See `RunStore.list_labels`."""
+        return await self._index.list_labels(part, count, before)
+
+    async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
+        """See `RunStore.briefs`."""
+
+        async def ask(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for run_id, meta in runs:
+                keys = self.keys.run(run_id)
+                pipeline.hmget(keys.meta, ("label", "committed")).lindex(keys.log, max(1, meta.index - 1))
+            return [_unless_foreign(one) for one in await pipeline.execute(raise_on_error=False)]
+
+        replies = await self._calls.read(ask, "")
+        briefs = []
+        for (_, meta), fields, last in zip(runs, replies[::2], replies[1::2], strict=True):
+            label, committed = fields or (None, None)
+            briefs.append(RunBrief(label or b"", None if committed is None else int(committed), last if last and meta.index > 1 else b""))
+        return briefs
+
+    async def count_finished(self) -> dict[RunPart, int]:
+        """See `RunStore.count_finished`."""
+        return await self._index.count_finished()
 
     # --- leases --------------------------------------------------------------------------------------------------------------
 

@@ -11,57 +11,17 @@ import asyncio
 import itertools
 import logging
 import time
-from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta, RunPlace, RunStore
+from agentraft_ray.checkpoint.base import RunMeta, RunPart, RunPlace
 from agentraft_ray.client._summaries import status_of
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.result import RunStatusName
 
 __all__ = ["Change", "ChangeFeed", "FeedUpdate"]
-
-_RECOUNT_S = 10.0  # between two counts from the start, which find out what has expired or was pruned
-_RECOUNT_SHARE = 0.02  # of the time that these may take
-
-
-class FinishedCounts:
-    """Counts the finished runs of `store`. They are listed in the order in which they came there, so none is counted twice."""
-
-    def __init__(self, store: RunStore) -> None:
-        self.counts: Counter[RunStatusName] = Counter()
-        self._store = store
-        self._until: RunPlace | None = None  # the newest run that is counted
-        self._recount_at = 0.0
-
-    async def update(self) -> None:
-        """Count what has finished since the last time, now and then everything. Raises StoreError; then nothing has changed."""
-        started = time.monotonic()
-        is_first, is_recount = self._until is None, started >= self._recount_at
-        until = None if is_recount else self._until
-        found: Counter[RunStatusName] = Counter()
-        newest = before = None
-        while places := await self._store.list_runs("finished", _CHUNK, before):
-            newest, before = newest or places[0], places[-1]
-            fresh = [place.run_id for place in places if until is None or place > until]
-            for meta in await self._store.metas(fresh):
-                if isinstance(meta, StoreUnavailable):
-                    raise meta
-                if isinstance(meta, RunMeta) and not meta.expired:
-                    found[status_of(meta)] += 1
-            if len(fresh) < len(places):
-                break
-            if is_first:  # a large store: show the figures while they grow
-                self.counts = Counter(found)
-        self.counts = found if is_recount else self.counts + found
-        self._until = newest or self._until
-        if is_recount:
-            now = time.monotonic()
-            self._recount_at = now + max(_RECOUNT_S, (now - started) / _RECOUNT_SHARE)
-
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -116,8 +76,7 @@ class ChangeFeed:
         self._numbers = itertools.count(1)
         self._last = FeedUpdate(number=0, at=0.0)
         self._task: asyncio.Task[None] | None = None
-        self._finished = FinishedCounts(logs.store)
-        self._counting: asyncio.Task[None] | None = None
+        self._counts: dict[RunPart, int] = {}
 
     def moved(self, run_id: str) -> None:
         """A run that is driven in this process has moved."""
@@ -140,11 +99,10 @@ class ChangeFeed:
 
     async def close(self) -> None:
         """Stop."""
-        tasks = [task for task in (self._task, self._counting) if task is not None]
-        self._task = self._counting = None
-        for task in tasks:
+        task, self._task = self._task, None
+        if task is not None:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(task, return_exceptions=True)
 
     # --- polling ---------------------------------------------------------------------------------------------------------------
 
@@ -157,7 +115,7 @@ class ChangeFeed:
             try:
                 changed, records = await (self._scan(is_first) if started >= scan_at else self._read_moved())
                 if started >= scan_at or any(change.status not in _UNFINISHED for change in changed.values()):
-                    await self._count()
+                    self._counts = await self._logs.store.count_finished()
                 is_lost = False
             except StoreError as error:
                 if not is_lost:
@@ -170,14 +128,6 @@ class ChangeFeed:
                 self._publish(changed, records, now - sent_at, is_first)
                 sent_at, is_first = now, False
             await asyncio.sleep(max(0.0, started + self._update_s - time.monotonic()))
-
-    async def _count(self) -> None:
-        """Count the finished runs in the background; no update waits long for it."""
-        counting = self._counting = self._counting or asyncio.create_task(self._finished.update(), name="counting runs")
-        await asyncio.wait([counting], timeout=self._scan_s)
-        if counting.done():
-            self._counting = None
-            counting.result()
 
     async def _scan(self, is_first: bool) -> tuple[dict[str, Change], int]:
         """Scan all unfinished runs, and those that have finished since the last scan."""
@@ -246,7 +196,7 @@ class ChangeFeed:
 
     def _publish(self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool) -> None:
         ended = sum(change.status not in _UNFINISHED for change in changed.values())
-        counts = self._finished.counts
+        counts = self._counts
         waiting = sum(status == "waiting" for status, _ in self._known.values())
         elapsed_s = max(elapsed_s, 1e-3)
         self._last = update = FeedUpdate(
@@ -254,7 +204,7 @@ class ChangeFeed:
             at=time.time(),
             running=len(self._known) - waiting,
             waiting=waiting,
-            succeeded=counts["succeeded"],
+            succeeded=counts["finished"] - counts["failed"] - counts["cancelled"],
             failed=counts["failed"],
             cancelled=counts["cancelled"],
             records_per_s=records / elapsed_s,

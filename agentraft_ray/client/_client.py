@@ -49,7 +49,7 @@ from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._scoreboard import StoreScores
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, follow, refuse_absent
-from agentraft_ray.client._summaries import RunFilter, Summaries, list_page
+from agentraft_ray.client._summaries import RunFilter, list_page, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
 from agentraft_ray.client._views import (
@@ -102,7 +102,6 @@ class Client:
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
-        self._summaries = Summaries(self.logs)
         self._actions = ActionCache()
         self._folds = FoldCache(self.logs, _FOLDS_MAX)
 
@@ -116,12 +115,12 @@ class Client:
 
     async def page(self, wanted: RunFilter = _ANY, *, limit: int = 50, after: str | None = None) -> RunPage:
         """Runs, newest first, those that have not finished before the others; `after` = `next` of the page before."""
-        return await list_page(self.logs, self._summaries, wanted, limit, after)
+        return await list_page(self.logs, wanted, limit, after)
 
     async def summary(self, run_id: str) -> RunSummary:
         """One run on one line."""
         meta = await refuse_absent(self.logs, check_run_id(run_id))
-        [found] = await self._summaries.of([(run_id, meta)])
+        [found] = await summaries_of(self.logs, [(run_id, meta)])
         return found
 
     async def result(self, run_id: str, compiled: CompiledPipeline | None = None) -> RunResult:
@@ -161,7 +160,7 @@ class Client:
                 raise meta
             if isinstance(meta, RunMeta) and not meta.expired:
                 found.append((run_id, meta))
-        return await self._summaries.of(found)
+        return await summaries_of(self.logs, found)
 
     async def view(self, run_id: str, *, steps_from: int = 0, steps_count: int = 100) -> RunView:
         """One run in full, with `steps_count` of its steps. Raises LogCorrupted."""

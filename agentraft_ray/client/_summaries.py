@@ -1,28 +1,26 @@
-"""The runs of a store, page by page, one line each, without reading long logs."""
+"""Lists of runs, page by page. They read the label and the last record of a run, not its log."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, get_args
+from typing import get_args
 
-from agentraft_ray._protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, abbreviated, decode_record
-from agentraft_ray._protocol.state import fold
+from agentraft_ray._protocol.records import ErrorInfo, Record, RunAdmitted, RunFinished, RunParked, RunReopened, abbreviated, decode_record
+from agentraft_ray._protocol.state import REOPENED, RunState, fold
+from agentraft_ray._runtime.labels import RunLabel, decode_label, label_of
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta, RunPart, RunPlace
+from agentraft_ray.checkpoint.base import RunBrief, RunMeta, RunPart, RunPlace
 from agentraft_ray.client._views import RunPage, RunSummary
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreUnavailable
 from agentraft_ray.result import RunStatusName
 
-__all__ = ["PAGE_RUNS_MAX", "STATUSES", "RunFilter", "Summaries", "list_page", "status_of", "statuses_of"]
+__all__ = ["PAGE_RUNS_MAX", "STATUSES", "RunFilter", "list_page", "status_of", "statuses_of", "summaries_of"]
 
-_FOLDED_RECORDS_MAX = 300  # a log up to this is read whole, which costs about as much as reading its ends
-_TAIL_RECORDS = 20
-_KEPT_MAX = 20_000
-_READS_AT_A_TIME = 32
+_TAIL_RECORDS = (8, 300)  # the numbers of records to try if the last one is not enough
+_MAX_CONCURRENT_READS = 32
 _GOAL_CHARS_MAX = 300
 _ERROR_CHARS_MAX = 500
 
@@ -38,98 +36,77 @@ def _outcome(name: str) -> RunStatusName:
     return "succeeded" if name == "succeeded" else "cancelled" if name == "cancelled" else "failed"
 
 
-class Summaries:
-    """Makes summaries, and keeps the last ones: a run whose log has not moved is not read again."""
-
-    def __init__(self, logs: RunLogs) -> None:
-        self._logs = logs
-        self._heads: OrderedDict[str, RunAdmitted] = OrderedDict()
-        self._kept: OrderedDict[str, tuple[bytes, RunSummary]] = OrderedDict()
-        self._reads = asyncio.Semaphore(_READS_AT_A_TIME)
-
-    async def of(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
-        """One summary each, in order; what is wrong with a log is said in its summary. Raises StoreUnavailable."""
-        return list(await asyncio.gather(*(self._one(run_id, meta) for run_id, meta in runs)))
-
-    async def head(self, run_id: str) -> RunAdmitted:
-        """The first record of a run. Raises LogCorrupted, StoreError."""
-        known = self._heads.get(run_id)
-        if known is None:
-            async with self._reads:
-                stored = await self._logs.store.read(run_id, 0, 1)
-            record = self._opened(run_id, 0, stored[0]) if stored else None
-            if not isinstance(record, RunAdmitted):
-                raise LogCorrupted(f"run {run_id}: its log does not start with its admission", run_id=run_id, index=0)
-            known = record
-            _keep(self._heads, run_id, known)
-        return known
-
-    async def _one(self, run_id: str, meta: RunMeta) -> RunSummary:
-        kept = self._kept.get(run_id)
-        if kept is not None and kept[0] == meta.head:
-            return kept[1]
-        try:
-            if meta.index <= _FOLDED_RECORDS_MAX:
-                async with self._reads:
-                    stored = await self._logs.store.read(run_id, 0, meta.index)
-                summary = self._folded(run_id, meta, stored)
-            else:
-                head = await self.head(run_id)
-                async with self._reads:
-                    stored = await self._logs.store.read(run_id, meta.index - _TAIL_RECORDS, _TAIL_RECORDS)
-                first = meta.index - _TAIL_RECORDS
-                summary = _of_ends(run_id, meta, head, [self._opened(run_id, first + n, one) for n, one in enumerate(stored)])
-        except StoreUnavailable:
-            raise
-        except AgentRaftError as error:
-            return _unreadable(run_id, meta, error)
-        _keep(self._kept, run_id, (meta.head, summary))
-        return summary
-
-    def _folded(self, run_id: str, meta: RunMeta, stored: Sequence[bytes]) -> RunSummary:
-        records = [self._opened(run_id, index, one) for index, one in enumerate(stored)]
-        state = fold(run_id, zip(records, stored, strict=True))
-        if not state.index:
-            raise LogCorrupted(f"run {run_id}: its log is gone from the store", run_id=run_id, index=0)
-        head = records[0]
-        assert isinstance(head, RunAdmitted)
-        committed = state.committed
-        return _of_ends(run_id, meta, head, records, committed, tuple(map(str, state.parked or ())))
-
-    def _opened(self, run_id: str, index: int, stored: bytes) -> Record:
-        return decode_record(self._logs.cipher.decrypt(run_id, index, stored))
+async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
+    """Return one summary for each run, in order. The summary of an unreadable run has the error. Raises StoreUnavailable."""
+    pairs = list(zip(runs, await logs.store.briefs(runs), strict=True))
+    found: list[RunSummary] = []
+    for start in range(0, len(pairs), _MAX_CONCURRENT_READS):
+        found += await asyncio.gather(*(_summary(logs, *run, brief) for run, brief in pairs[start : start + _MAX_CONCURRENT_READS]))
+    return found
 
 
-def _of_ends(
-    run_id: str,
-    meta: RunMeta,
-    head: RunAdmitted,
-    tail: Sequence[Record],
-    committed: int | None = None,
-    parked: tuple[str, ...] | None = None,
-) -> RunSummary:
+async def _summary(logs: RunLogs, run_id: str, meta: RunMeta, brief: RunBrief) -> RunSummary:
+    try:
+        label = decode_label(logs.cipher, run_id, brief.label) or label_of(await _admitted(logs, run_id))
+        return _summary_of(run_id, meta, label, brief.committed, await _tail(logs, run_id, meta, brief.last))
+    except StoreUnavailable:
+        raise
+    except AgentRaftError as error:
+        return _unreadable(run_id, meta, error)
+
+
+async def _admitted(logs: RunLogs, run_id: str) -> RunState:
+    """Return the state of a run after its first record."""
+    stored = await logs.store.read(run_id, 0, 1)
+    record = _decoded(logs, run_id, 0, stored[0]) if stored else None
+    if not isinstance(record, RunAdmitted):
+        raise LogCorrupted(f"run {run_id}: its log does not start with its admission", run_id=run_id, index=0)
+    return fold(run_id, [(record, stored[0])])
+
+
+async def _tail(logs: RunLogs, run_id: str, meta: RunMeta, last: bytes) -> list[Record]:
+    """Return the last records of a run, newest first: as many as show its time, its error and its reasons to wait."""
+    tail = [_decoded(logs, run_id, meta.index - 1, last)] if last else []
+    for count in _TAIL_RECORDS:
+        if len(tail) >= meta.index - 1 or (any(hasattr(one, "at") for one in tail) and (meta.status != "parked" or _reasons(tail))):
+            break
+        start = max(1, meta.index - count)
+        stored = await logs.store.read(run_id, start, meta.index - start)
+        tail = [_decoded(logs, run_id, index, one) for index, one in enumerate(stored, start)][::-1]
+    return tail
+
+
+def _decoded(logs: RunLogs, run_id: str, index: int, stored: bytes) -> Record:
+    return decode_record(logs.cipher.decrypt(run_id, index, stored))
+
+
+def _summary_of(run_id: str, meta: RunMeta, label: RunLabel, committed: int | None, tail: Sequence[Record]) -> RunSummary:
     status = status_of(meta)
-    steps = len(head.plan.block) * head.plan.repeats
-    last = next((record for record in reversed(tail) if getattr(record, "at", None) is not None), head)
-    ends = (record for record in reversed(tail) if isinstance(record, RunFinished))
-    finished = next(ends, None) if meta.status == "finished" else None  # one that was tried again has ended before
-    if parked is None:
-        parked = next((record.reasons for record in reversed(tail) if isinstance(record, RunParked)), ())
+    error = tail[0].error if tail and isinstance(tail[0], RunFinished) else None
     return RunSummary(
         run_id=run_id,
-        pipeline=head.plan.name,
-        goal=head.task.goal[:_GOAL_CHARS_MAX],
+        pipeline=label.pipeline,
+        goal=label.goal[:_GOAL_CHARS_MAX],
         status=status,
-        steps=steps,
-        committed=steps if status == "succeeded" else committed,
-        waiting_for=tuple(map(abbreviated, parked)) if status == "waiting" else (),
-        error=None if finished is None else _error_text(finished.error),
+        steps=label.steps,
+        committed=label.steps if status == "succeeded" else committed,
+        waiting_for=tuple(map(abbreviated, _reasons(tail))) if status == "waiting" else (),
+        error=_error_text(error),
         records=meta.index,
         size_bytes=meta.size_bytes,
-        started_at=head.at,
-        updated_at=getattr(last, "at", head.at),
-        forked_from=None if head.forked_from is None else head.forked_from[0],
+        started_at=label.started_at,
+        updated_at=next((at for record in tail if (at := getattr(record, "at", None)) is not None), label.started_at),
+        forked_from=label.forked_from,
     )
+
+
+def _reasons(tail: Sequence[Record]) -> Sequence[str]:
+    for record in tail:
+        if isinstance(record, RunParked):
+            return record.reasons
+        if isinstance(record, RunReopened):
+            return tuple(map(str, REOPENED))
+    return ()
 
 
 def _error_text(error: ErrorInfo | None) -> str | None:
@@ -150,19 +127,11 @@ def _unreadable(run_id: str, meta: RunMeta, error: AgentRaftError) -> RunSummary
     )
 
 
-def _keep(kept: OrderedDict[str, Any], run_id: str, value: Any) -> None:
-    kept[run_id] = value
-    kept.move_to_end(run_id)
-    if len(kept) > _KEPT_MAX:
-        kept.popitem(last=False)
-
-
 PAGE_RUNS_MAX = 500
 STATUSES: tuple[RunStatusName, ...] = get_args(RunStatusName)
 
-_SCANNED_RUNS_MAX = 2_000  # read for one page at the most
-_CHUNK = 200
-_PARTS: tuple[RunPart, ...] = ("unfinished", "finished")
+_MAX_SCANNED_RUNS = 20_000  # for one page
+_MAX_CHUNK = 2_000
 _ENDED = frozenset({"succeeded", "failed", "cancelled"})
 _CURSOR = re.compile(r"([uf])\.(\d{1,20})\.([A-Za-z0-9._-]{1,128})")
 
@@ -175,16 +144,20 @@ class RunFilter:
     pipeline: str = ""
     text: str = ""
 
-    def wants_part(self, part: RunPart) -> bool:
-        """Whether a part of the index can hold what is wanted."""
-        return not self.statuses or bool(self.statuses & _ENDED if part == "finished" else self.statuses - _ENDED)
+    def parts(self, *, finished: bool) -> tuple[RunPart, ...]:
+        """Return the parts of the index that hold the matching runs that have finished, or those that have not."""
+        statuses = self.statuses or frozenset(STATUSES)
+        if not finished:
+            return ("unfinished",) if statuses - _ENDED else ()
+        outcomes: tuple[RunPart, ...] = ("failed", "cancelled")
+        return ("finished",) if "succeeded" in statuses else tuple(part for part in outcomes if part in statuses)
 
-    def wants(self, run_id: str, head: RunAdmitted | None) -> bool:
-        """Whether a run is one that is wanted, by what its admission says."""
-        if self.pipeline and (head is None or head.plan.name != self.pipeline):
+    def matches(self, run_id: str, pipeline: str, goal: str) -> bool:
+        """Return True if a run has the wanted pipeline and text."""
+        if self.pipeline and pipeline != self.pipeline:
             return False
         text = self.text.casefold()
-        return not text or text in run_id.casefold() or (head is not None and text in head.task.goal.casefold())
+        return text in run_id.casefold() or text in goal.casefold()
 
 
 def statuses_of(names: Iterable[str]) -> frozenset[RunStatusName]:
@@ -196,56 +169,74 @@ def statuses_of(names: Iterable[str]) -> frozenset[RunStatusName]:
     return frozenset(status for status in STATUSES if status in wanted)
 
 
-async def list_page(logs: RunLogs, summaries: Summaries, wanted: RunFilter, limit: int, after: str | None) -> RunPage:
+async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | None) -> RunPage:
     """Up to `limit` runs behind the place `after`. Raises InvalidConfig for a place that is none, StoreError."""
     if not 1 <= limit <= PAGE_RUNS_MAX:
         raise InvalidConfig(f"a page has 1 to {PAGE_RUNS_MAX} runs, not {limit}")
-    first, before = _place_of(after)
+    is_finished, before = _place_of(after)
     found: list[tuple[str, RunMeta]] = []
-    room, next_page = _SCANNED_RUNS_MAX, None
-    for part in _PARTS[_PARTS.index(first) :]:
-        if part != first:
-            before = None
-        while wanted.wants_part(part) and next_page is None:
-            places = await logs.store.list_runs(part, min(_CHUNK, room), before)
-            if not places:
-                break
-            metas = await logs.store.metas([place.run_id for place in places])
-            for place, meta in zip(places, metas, strict=True):
-                before, room = place, room - 1
-                if isinstance(meta, StoreUnavailable):
-                    raise meta
-                if isinstance(meta, RunMeta) and await _is_wanted(summaries, wanted, part, place.run_id, meta):
-                    found.append((place.run_id, meta))
-                if len(found) == limit or not room:
-                    next_page = f"{part[0]}.{place.number}.{place.run_id}"
+    scanned, count = 0, limit
+    while len(found) < limit and scanned < _MAX_SCANNED_RUNS:
+        listed = await _listed(logs, wanted.parts(finished=is_finished), count, before)
+        if not listed:
+            if is_finished:
+                return RunPage(tuple(await summaries_of(logs, found)))
+            is_finished, before = True, None
+            continue
+        before, scanned, count = listed[-1][0], scanned + len(listed), min(_MAX_CHUNK, 4 * count)
+        places = await _matching(logs, wanted, listed)
+        for place, meta in zip(places, await logs.store.metas([place.run_id for place in places]), strict=True):
+            if _has_status(wanted, meta, is_finished=is_finished):
+                assert isinstance(meta, RunMeta)
+                found.append((place.run_id, meta))
+                if len(found) == limit:
+                    before = place
                     break
-        if next_page is not None:
-            break
-    runs = await summaries.of(found)
-    return RunPage(tuple(runs), next_page)
+    assert before is not None
+    return RunPage(tuple(await summaries_of(logs, found)), f"{'f' if is_finished else 'u'}.{before.number}.{before.run_id}")
 
 
-async def _is_wanted(summaries: Summaries, wanted: RunFilter, part: RunPart, run_id: str, meta: RunMeta) -> bool:
-    if meta.expired or (part == "unfinished") == (meta.status == "finished"):  # it is about to be listed in the other part
-        return False
-    if wanted.statuses and status_of(meta) not in wanted.statuses:
-        return False
+async def _listed(logs: RunLogs, parts: Sequence[RunPart], count: int, before: RunPlace | None) -> list[tuple[RunPlace, bytes]]:
+    found = [one for part in parts for one in await logs.store.list_labels(part, count, before)]
+    return sorted(found, reverse=True)[:count]
+
+
+async def _matching(logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[RunPlace, bytes]]) -> list[RunPlace]:
+    """Return the runs with the wanted pipeline and text. Only a goal that is longer than its label is read from the log."""
     if not wanted.pipeline and not wanted.text:
-        return True
+        return [place for place, _ in listed]
+    found = []
+    for place, stored in listed:
+        label = decode_label(logs.cipher, place.run_id, stored)
+        is_match = label is not None and wanted.matches(place.run_id, label.pipeline, label.goal)
+        if label is None or (not is_match and label.is_cut and wanted.pipeline in {"", label.pipeline}):
+            is_match = await _log_matches(logs, wanted, place.run_id)
+        if is_match:
+            found.append(place)
+    return found
+
+
+async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
     try:
-        head = await summaries.head(run_id)
-    except StoreUnavailable:
-        raise
-    except AgentRaftError:
-        return wanted.wants(run_id, None)
-    return wanted.wants(run_id, head)
+        state = await _admitted(logs, run_id)
+    except LogCorrupted:
+        return wanted.matches(run_id, "", "")
+    return wanted.matches(run_id, state.plan.spec.name, state.task.goal)
 
 
-def _place_of(after: str | None) -> tuple[RunPart, RunPlace | None]:
+def _has_status(wanted: RunFilter, meta: object, *, is_finished: bool) -> bool:
+    if isinstance(meta, StoreUnavailable):
+        raise meta
+    if not isinstance(meta, RunMeta) or meta.expired or (meta.status == "finished") != is_finished:  # it is listed in the other part
+        return False
+    return not wanted.statuses or status_of(meta) in wanted.statuses
+
+
+def _place_of(after: str | None) -> tuple[bool, RunPlace | None]:
+    """Return whether a cursor is among the finished runs, and its place there."""
     if after is None:
-        return "unfinished", None
+        return False, None
     match = _CURSOR.fullmatch(after)
     if match is None:
         raise InvalidConfig(f"{after!r:.200} is not a valid cursor; pass `next` of a page unchanged")
-    return "unfinished" if match[1] == "u" else "finished", RunPlace(int(match[2]), match[3])
+    return match[1] == "f", RunPlace(int(match[2]), match[3])

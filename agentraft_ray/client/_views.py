@@ -89,7 +89,7 @@ class CostView:
 class RunSummary:
     """One run on one line. Times are seconds since the epoch.
 
-    `committed` = committed steps, of `steps`; None if they were not counted because the log is long. `error` also says why a log
+    `committed` = committed steps, of `steps`; None if the store does not keep this number. `error` also says why a log
     cannot be read; then `pipeline` is "". `records` and `size_bytes` are those of its log. In a summary, long entries of
     `waiting_for` are abbreviated; a `RunView` has them in full.
     """

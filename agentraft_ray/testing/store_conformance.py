@@ -30,6 +30,7 @@ from agentraft_ray.checkpoint.base import (
     CheckpointStore,
     Command,
     NewRun,
+    RunBrief,
     RunMeta,
     RunPart,
     RunPlace,
@@ -578,6 +579,32 @@ class StoreConformance:
             assert await store.list_runs("unfinished", 0) == []
             await pens[6].write(b"finished", status="finished")
             assert [one for one in await _paged(store, "unfinished", 2, first[0]) if one in ids] == unfinished[1:]
+
+    async def test_finished_runs_are_listed_and_counted_by_outcome(self) -> None:
+        async with self.opened() as store:
+            before = await store.count_finished()
+            pens = [await admitted(store) for _ in range(5)]
+            for pen, outcome in zip(pens, ("succeeded", "failed", "cancelled", "failed", "failed"), strict=True):
+                await pen.write(b"finished", status="finished", outcome=outcome)
+            await pens[3].write(b"reopened", claim=pens[3].token, status="parked", reopens=True)
+            await store.delete_run(pens[4].run_id)
+            ids = [pen.run_id for pen in pens]
+            added = {part: count - before[part] for part, count in (await store.count_finished()).items()}
+            assert added == {"finished": 3, "failed": 1, "cancelled": 1}
+            assert [one for one in await _paged(store, "failed", 2) if one in ids] == [ids[1]]
+            assert [one for one in await _paged(store, "cancelled", 2) if one in ids] == [ids[2]]
+
+    async def test_a_brief_is_empty_or_current(self) -> None:
+        async with self.opened() as store:
+            run_id, head = new_run_id(), chain(GENESIS, b"admitted")
+            await store.admit_many([NewRun(run_id, digest(b"task"), b"admitted", head, label=b"label")])
+            pen = LogWriter(store, run_id, OwnerToken(0, "first"))
+            await pen.claim(await present(store, run_id))
+            await pen.write(b"commit", committed=7)
+            await pen.write(b"last")
+            [brief] = await store.briefs([(run_id, await present(store, run_id))])
+            assert brief in {RunBrief(), RunBrief(b"label", 7, b"last")}
+            assert [(place.run_id, label) for place, label in await store.list_labels("unfinished", 1)] == [(run_id, brief.label)]
 
     async def test_a_deleted_run_leaves_a_tombstone_that_answers_for_it(self) -> None:
         async with self.opened() as store:

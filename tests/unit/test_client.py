@@ -102,7 +102,7 @@ async def test_runs_are_listed_by_status_pipeline_and_text_page_by_page(store: I
         statuses_of(["done"])
 
 
-async def test_a_long_log_is_summed_up_from_its_ends(store: InMemoryCheckpointStore) -> None:
+async def test_summary_does_not_read_the_log(store: InMemoryCheckpointStore) -> None:
     step = Step("s", lambda ctx: 1)
     await wrap(Pipeline.repeat(step, 400, name="long"), store=store, limits=QUICK).run(Task("long", id="long"))
     read: list[tuple[int, int | None]] = []
@@ -116,9 +116,7 @@ async def test_a_long_log_is_summed_up_from_its_ends(store: InMemoryCheckpointSt
     client = Client(store)
     summary = await client.summary("long")
     assert (summary.status, summary.committed, summary.steps, summary.records) == ("succeeded", 400, 400, 403)
-    assert read == [(0, 1), (383, 20)]
-    await client.summary("long")
-    assert len(read) == 2, "what has not moved is not read again"
+    assert read == []
 
 
 async def test_a_log_that_cannot_be_read_is_listed_with_what_is_wrong(store: InMemoryCheckpointStore) -> None:
@@ -511,7 +509,6 @@ async def test_the_feed_tells_of_every_run_that_moved_and_of_every_end_once(stor
 
 async def test_the_feed_counts_all_finished_runs_of_the_store(store: InMemoryCheckpointStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agentraft_ray.client._change_feed._CHUNK", 3)
-    monkeypatch.setattr("agentraft_ray.client._change_feed._RECOUNT_S", 0.0)
     sound, broken = chain(store), wrap(Pipeline([Step("divide", lambda ctx: 1 // 0, max_retries=0)]), store=store, limits=QUICK)
     for number in range(7):
         await sound.run(Task("t", id=f"good{number}"))
