@@ -25,6 +25,7 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, StepFunct
 from agentraft_ray._runtime.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray._runtime.journal.execution import Execution, Recorder
 from agentraft_ray._runtime.journal.failures import is_final, unavailable_service
+from agentraft_ray._runtime.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.loop_watchdog import WatchedLoop
@@ -70,6 +71,7 @@ class RunningStep:
         "_ctx",
         "_function",
         "_host",
+        "_interceptor",
         "_journal",
         "_loop",
         "_replay",
@@ -112,6 +114,7 @@ class RunningStep:
         self._coroutine: Any = None  # what runs, to report where a step hangs
         self._thread: int | None = None
         self._journal: StepJournal | None = None
+        self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
         """What copies a step's context, as `dataclasses.asdict` does, gets the same host."""
@@ -130,7 +133,10 @@ class RunningStep:
         self._loop = asyncio.get_running_loop()
         ctx.host = self
         labelled = running_step.set(ctx)
+        self._interceptor = current_interceptor.get()
         try:
+            if self._interceptor is not None and (substitute := self._interceptor.output(ctx)) is not None:
+                return StepReturned(self.call, substitute, self.bill())
             if self.is_async:
                 self._began = time.perf_counter()
                 output = self._function.fn(ctx)
@@ -186,8 +192,9 @@ class RunningStep:
             root = root.child(b"sample %d" % self._ctx.sample)
             replay = msgspec.structs.replace(replay, entries=tuple(one for one in replay.entries if one.path.startswith(root.path)))
         loop = HostLoop(self._loop, self._runner.threads, self._ctx, has_thread=not self.is_async)
+        outage_timeout_s = compiled.plan.policies.outage_timeout_s
         execution = Execution(
-            loop, self, self._host.recorder(), replay, compiled.limits, compiled.plan.policies.outage_timeout_s, compiled.redact
+            loop, self, self._host.recorder(), replay, compiled.limits, outage_timeout_s, compiled.redact, self._interceptor
         )
         restriction = "votes" if function.votes else ""
         return StepJournal(execution, root, replay, self._runner.children, restriction)

@@ -33,7 +33,7 @@ from agentraft_ray.agents._langgraph_values import with_stable_ids
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import awaited, describe_rejection, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, describe_effects
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, describe_effects, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -114,7 +114,8 @@ def langgraph(
             return _default_output(final, initial, messages)
         return output(final) if callable(output) else final.get(output)
 
-    return step_function(run, f"the graph {graph.get_name()!r}", _output_type(graph, output) if returns is None else returns)
+    undeclared = other_tools({name: tool for one in graphs_within(graph) for name, tool in tools_of(one).items()}, effects, guard)
+    return step_function(run, f"the graph {graph.get_name()!r}", _output_type(graph, output) if returns is None else returns, undeclared)
 
 
 async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: Any) -> Any:

@@ -20,7 +20,7 @@ from agentraft_ray.agents._openai_run import SdkRun, StepSettings, check_agent, 
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import awaited, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -106,7 +106,8 @@ def openai_agents(
         items = _input(await awaited(prompt(ctx)))
         return await _final_output(run, agent, items, {**options, **chaining, "run_config": own_config}, on_stream)
 
-    return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns)
+    undeclared = other_tools(_function_tools(reachable), effects, guard)
+    return step_function(run_agent, f"the agent {agent.name!r}", _output_type(agent) if returns is None else returns, undeclared)
 
 
 async def _final_output(

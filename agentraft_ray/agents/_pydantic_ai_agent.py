@@ -21,7 +21,7 @@ from agentraft_ray.agents._pydantic_ai_capability import Journaled, check_capabi
 from agentraft_ray.agents._pydantic_ai_outputs import annotation_of, possible_outputs
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents.adapter import awaited, step_function
-from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names
+from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext, StepFunction
@@ -148,7 +148,8 @@ def pydantic_ai(
             raise NonRetryableError(f"{type(error).__name__}: {error}") from error
         return result.output
 
-    return step_function(run, f"the PydanticAI agent {agent.name or ''!r}", annotation_of(output_spec) if returns is None else returns)
+    returns = annotation_of(output_spec) if returns is None else returns
+    return step_function(run, f"the PydanticAI agent {agent.name or ''!r}", returns, other_tools(tools, effects, guard))
 
 
 def _user_prompt(prompt: Any) -> str | Sequence[UserContent] | None:

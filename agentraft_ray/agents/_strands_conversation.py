@@ -23,6 +23,7 @@ from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray._blocking import user_threads
+from agentraft_ray._runtime.journal.interception import InjectedError
 from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
 from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
@@ -460,6 +461,8 @@ class Conversation:
             raise InterruptException(Interrupt(**json.loads(str(stop)))) from None
         except ActionBlocked as blocked:
             result = {"status": "error", "content": [{"text": str(blocked)}]}
+        except InjectedError as error:  # Strands reports the exception of a real tool to the model
+            result, exception = {"status": "error", "content": [{"text": f"Error: {error}"}]}, error
         except ToolFailed as failure:
             result, exception = {"status": "error", "content": json.loads(str(failure))}, failure.__cause__
         except Exception as error:  # noqa: BLE001 - the result cannot be recorded, and Strands would show that to the model

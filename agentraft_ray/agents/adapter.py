@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, Literal, NoReturn, overload
 
@@ -114,13 +114,14 @@ class _Unpicklable:
         raise TypeError(f"{self._what} cannot travel to another process: define its pipeline in a module, which each worker imports")
 
 
-def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunction:
+def step_function(run: StepFunction, what: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()) -> StepFunction:
     """Return a step function that runs an agent.
 
     Args:
         run: The sync or async function that takes the step context and runs the agent.
         what: A description of the agent for error messages.
         returns: The type of the step's output.
+        undeclared_tools: The names of the known tools that are not effects. An evaluation lists them before it starts.
     """
     module, line = _caller()
     here = _Unpicklable(run, what)
@@ -137,6 +138,7 @@ def step_function(run: StepFunction, what: str, returns: Any = Any) -> StepFunct
     found = agent if inspect.iscoroutinefunction(run) else plain_agent
     found.__annotations__["return"] = returns
     vars(found)["defined_at"] = (module, line)  # all agent steps share their code; see `ChildDefinitions`
+    vars(found)["undeclared_tools"] = frozenset(undeclared_tools)
     found.__module__ = module  # a cluster looks for the pipeline in the modules of its steps
     return found
 

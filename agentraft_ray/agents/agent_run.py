@@ -50,6 +50,7 @@ __all__ = [
     "describe_effects",
     "enclosing_run",
     "label",
+    "other_tools",
     "unwrap_failure",
 ]
 
@@ -450,6 +451,12 @@ def check_guard(guard: object, tools: Mapping[str, object], *, is_complete: bool
         raise InvalidConfig(
             f"the guard's effects must be tools of the agent ({', '.join(sorted(tools))}), got {unknown}. {advice}".rstrip()
         )
+
+
+def other_tools(tools: Mapping[str, object], effects: Collection[str], guard: Guard | None) -> set[str]:
+    """Return the names of the tools that are not effects and do not always need an approval, which would make them effects."""
+    approved = {name for name, tool in tools.items() if getattr(tool, "needs_approval", getattr(tool, "requires_approval", None)) is True}
+    return set(tools) - set(effects) - approved - (frozenset() if guard is None else guard.effects)
 
 
 def unwrap_failure(failure: CallFailed | NonRetryableError) -> tuple[BaseException, bool]:

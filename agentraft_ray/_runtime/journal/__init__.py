@@ -12,6 +12,7 @@
     delivery       the order in which outcomes reach step code
     cancellation   holds back a cancellation until it is due
     failures       how exceptions are classified, recorded and rebuilt
+    interception   the seam through which an evaluation replaces calls and injects faults
     bridges        how code on another thread or event loop reaches the host's event loop
 
 The rules for what a retry replays are in `agentraft_ray._protocol.journal`.

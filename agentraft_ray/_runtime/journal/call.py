@@ -165,14 +165,15 @@ class StepCall:
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
-        spec = self.spec
+        spec, interceptor, substitute = self.spec, self.execution.interceptor, None
         self.scope.restart()
         token = current_scope.set(self.scope)
         try:
             with self.execution.running(self.scope):
-                output = await self.bridge.call(fn, spec.timeout_s)
-                outcome = CallOutcome(self.encode(output))
-                if spec.verify is not None:
+                substitute = None if interceptor is None else await interceptor.result(self)
+                output = await self.bridge.call(fn, spec.timeout_s) if substitute is None else None
+                outcome = CallOutcome(self.encode(output) if substitute is None else substitute.data)
+                if spec.verify is not None and (interceptor is None or interceptor.verifies):
                     await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
         except spec.passthrough:
             raise
@@ -180,7 +181,11 @@ class StepCall:
             output, outcome = None, self.failed(error)
         finally:
             current_scope.reset(token)
-        self._describe(output, outcome)
+        if substitute is None or outcome.error is not None:
+            self._describe(output, outcome)
+        else:
+            self.details = self.details and replace(self.details, view=substitute.view, error=substitute.error)
+            await self.restore(outcome._replace(state=substitute.state))
         if outcome.error is None:
             self.execution.note_success(spec.public_name, is_live=True)
         return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))

@@ -18,6 +18,7 @@ from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Q
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
+from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.journal.recording import encode_actions
 from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.outputs import OutputType
@@ -360,10 +361,13 @@ class ChildCall(_RunOnce):
     async def _run_child(self, reply: CallAcknowledged, *, retries: bool) -> RunResult:
         """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
         execution, run_id = self.execution, self.spec.name
+        pipeline = self._pipeline if execution.interceptor is None else execution.interceptor.child(self._pipeline)
         token = agent_step.set(None)
+        intercepted = current_interceptor.set(execution.interceptor)  # the calling thread may lack the step's context
         try:
-            result = await execution.recorder.run(self._pipeline, self._task, run_id, reply.budget, retries=retries)
+            result = await execution.recorder.run(pipeline, self._task, run_id, reply.budget, retries=retries)
         finally:
+            current_interceptor.reset(intercepted)
             agent_step.reset(token)
         if result.is_parked:
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)

@@ -22,6 +22,7 @@ from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.journal.delivery import DeliveryOrder
 from agentraft_ray._runtime.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray._runtime.journal.interception import Interceptor
 from agentraft_ray._runtime.journal.recording import ArgumentEncoder
 from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.sanitize import described
@@ -110,6 +111,7 @@ class Execution:
         limits: The pipeline's limits.
         outage_timeout_s: How long the run waits for an unavailable service in total.
         redact: The hook that masks recorded arguments, or None.
+        interceptor: The interceptor of an evaluation, or None.
 
     Attributes:
         arguments: The encoder for the arguments of calls.
@@ -126,10 +128,12 @@ class Execution:
         limits: Limits,
         outage_timeout_s: float,
         redact: Redact | None = None,
+        interceptor: Interceptor | None = None,
     ) -> None:
         self.host = host
         self.recorder = recorder
         self.limits = limits
+        self.interceptor = interceptor
         self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
         self.is_closed = False
         self.is_budget_spent = False

@@ -116,7 +116,10 @@ class GuardedEffectCall(EffectCall):
                 gate.refused.add(first)
                 return (GuardVerdict(rule, "refused", self.spec.arguments, REFUSAL_HINT, first),)
         approved = {rule: question for rule, question in questions.items() if question in gate.asked}
-        verdicts: list[RuleVerdict] = await self.bridge.call(self._run_rules, None)
+        run_rules, interceptor = partial(self.bridge.call, self._run_rules, None), self.execution.interceptor
+        verdicts: list[RuleVerdict] = await (
+            run_rules() if interceptor is None else interceptor.check(self, self._unchecked.rules, run_rules)
+        )
         if not is_shadow and not any(verdict.blocks for verdict in verdicts):
             if unavailable := next((verdict for verdict in verdicts if verdict.outcome == "unavailable"), None):
                 await self._wait_for_service(unavailable)

@@ -167,6 +167,8 @@ class StepJournal:
         if effect is None:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.public_name!r}")
+        if self.execution.interceptor is not None:
+            spec, effect = self.execution.interceptor.effect(self._ctx, scope, spec, effect)
         kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
         return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
 
