@@ -31,6 +31,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "run": _Command("run", "run", "Run a pipeline on a task, or on a file of tasks."),
         "resume": _Command("run", "resume", "Resume a run from its log."),
         "retry": _Command("run", "retry", "Try a run again that has failed."),
+        "eval": _Command("eval", "eval_command", "Inject faults into a pipeline, and measure what gets through."),
     },
     "Look": {
         "ls": _Command("show", "ls", "List runs, newest first."),

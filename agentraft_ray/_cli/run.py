@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
-__all__ = ["resume", "retry", "run", "work_of"]
+__all__ = ["resume", "retry", "run", "tasks_of", "work_of"]
 
 
 @click.command()
@@ -97,7 +97,7 @@ def run(
         raise click.UsageError("--id and --input go with --goal; a file of --tasks has them in its lines")
     sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    wanted = _tasks_of(tasks) if tasks is not None else [_task(goal or "", inputs, run_id)]
+    wanted = tasks_of(tasks) if tasks is not None else [_task(goal or "", inputs, run_id)]
     hook = None if quiet or printer.as_json or tasks is not None else _tell
     work = work_of(pipeline, verifier, settings, place, hook)
     work.max_concurrency = max_concurrency
@@ -299,7 +299,7 @@ def _task(goal: str, inputs: Sequence[str], run_id: str | None) -> Task:
     return Task(goal, values, run_id) if run_id is not None else Task(goal, values)
 
 
-def _tasks_of(file: Path) -> list[Task]:
+def tasks_of(file: Path) -> list[Task]:
     """The tasks of a file; an id that is not given follows from the file's name, the line's number and what it says."""
     tasks = []
     for number, line in enumerate(file.read_text().split("\n"), 1):

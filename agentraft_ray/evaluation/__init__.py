@@ -1,10 +1,12 @@
 """Fault injection into your own pipeline, and the measured error rate of a batch."""
 
+from agentraft_ray.evaluation._engine import evaluate
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption, Fault, FaultContext, FaultSite
 from agentraft_ray.evaluation._intervals import Estimate
 from agentraft_ray.evaluation._library import FAULTS
 from agentraft_ray.evaluation._report import EvaluationReport
 from agentraft_ray.evaluation._summary import Comparison, EvaluationSummary
+from agentraft_ray.evaluation._trials import Trial
 
 __all__ = [
     "FAULTS",
@@ -17,4 +19,6 @@ __all__ = [
     "Fault",
     "FaultContext",
     "FaultSite",
+    "Trial",
+    "evaluate",
 ]

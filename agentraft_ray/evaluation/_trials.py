@@ -118,6 +118,7 @@ class CleanRun:
         spent: The cost of the work that ran live, including the controls.
         controls: The number of fault-free repetitions.
         controls_differing: The repetitions whose output or effects were not correct.
+        unprotected: How a run without verifiers and guards ended, or None if it was not made.
     """
 
     task_id: str
@@ -131,6 +132,7 @@ class CleanRun:
     spent: Usage = Usage()
     controls: int = 0
     controls_differing: int = 0
+    unprotected: Literal["right", "wrong", "stopped"] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

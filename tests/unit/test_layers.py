@@ -87,7 +87,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
-    "cli": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve"},
+    "cli": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     # A program beside the library: nothing imports it.
     "training": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},

@@ -1,0 +1,256 @@
+"""The command `eval`: fault injection into a pipeline, in this process or on a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from agentraft_ray._cli.options import RunOptions, client_of, json_option, pair, store_options
+from agentraft_ray._cli.output import FAILED, OK, STOPPED, Printer, as_json, echo, only_results_on_stdout
+from agentraft_ray._cli.run import tasks_of, work_of
+from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
+    from agentraft_ray.client._coordinator import Coordinator
+    from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray.evaluation import EvaluationReport, Fault
+    from agentraft_ray.evaluation._jobs import Experiment
+
+__all__ = ["eval_command"]
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_NOT_REPRODUCED = {"recent", "run_ids", "trial", "name", "yes", "budget", "reports", "compare", "max_silent_rate", "as_json", "quiet"}
+_PROGRESS_S = 2.0
+
+
+@click.command("eval")
+@click.argument("pipeline", metavar="PIPELINE")
+@click.option("--tasks", type=_FILE, help='A line {"goal", "inputs", "id"} for each task.')
+@click.option("--run", "run_ids", multiple=True, metavar="ID", help="A stored run to start from. May be repeated.")
+@click.option("--recent", type=click.IntRange(1), metavar="N", help="Start from the pipeline's N latest runs that succeeded.")
+@click.option("--fault", multiple=True, metavar="NAME", help="A built-in fault or MODULE:FAULT. May be repeated (default: all built in).")
+@click.option("--step", multiple=True, metavar="NAME", help="A step in which to inject faults. May be repeated (default: all).")
+@click.option("--detect", is_flag=True, help="Only ask whether verifiers and guards detect each fault. The agent makes no model call.")
+@click.option("--scorer", metavar="MODULE:FUNCTION", help="Decides whether a run is correct (default: equality with the clean run).")
+@click.option("--controls", type=click.IntRange(0), default=1, show_default=True, help="Fault-free repetitions of each task.")
+@click.option("--unprotected", is_flag=True, help="Also score each task without verifiers and guards.")
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The seed of the faults.")
+@click.option("--repeats", type=click.IntRange(1), default=1, show_default=True, help="Seeds for each fault and site.")
+@click.option("--trial", default="", metavar="ID", help="Make only this trial, and show it in full.")
+@click.option("--read-only", multiple=True, metavar="TOOL", help="A tool that is safe to run again. May be repeated.")
+@click.option("--independent-read", multiple=True, metavar="TOOL", help="A read-only tool whose results no effect changes.")
+@click.option("--stubs", metavar="MODULE:DICT", help="The results of effects by name, or functions of their arguments.")
+@click.option("--answer", metavar="TEXT", help="The answer to each question that the clean run has not answered.")
+@click.option("--yes", "-y", is_flag=True, help="Let undeclared tools, and I/O that bypasses the context, run again without asking.")
+@click.option("--budget", multiple=True, metavar="NAME=N", help="A limit on the whole evaluation: tokens, usd or seconds.")
+@click.option("--name", help="The name under which results are stored. The same name resumes the evaluation (default: a new one).")
+@click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as for `run`).")
+@click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
+@click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default: if RAY_ADDRESS is set) or in this process.")
+@click.option("--concurrency", type=click.IntRange(1), default=16, show_default=True, help="The maximum number of concurrent jobs.")
+@click.option("--report", "reports", multiple=True, type=click.Path(dir_okay=False, path_type=Path), help="Write a .json or .html report.")
+@click.option("--compare", type=_FILE, help="The JSON report of an earlier evaluation to compare with.")
+@click.option("--max-silent-rate", type=click.FloatRange(0, 1), help="Exit with code 1 if a larger share of the faults is silent.")
+@click.option("--quiet", is_flag=True, help="Show no progress.")
+@json_option
+@store_options
+def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> int:
+    """Inject faults into a pipeline, and report which of them its verifiers and guards catch. PIPELINE is as for `run`.
+
+    Each task runs once without a fault. For each fault, that run is replayed up to the fault and continued from there, with and without
+    verification. Declared effects never run. Other tools, and I/O that bypasses the step's context, do run, so the command asks first.
+
+    \b
+    Examples:
+      agentraft eval support:pipeline --tasks tickets.jsonl --read-only lookup_order --report report.html
+      agentraft eval support:pipeline --recent 200 --detect
+      agentraft eval support:pipeline --tasks tickets.jsonl --yes --budget usd=5 --max-silent-rate 0.05
+    """
+    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - the runtime is slow to import
+    from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
+    from agentraft_ray.evaluation._engine import Campaign, new_name, run_campaign  # noqa: PLC0415
+
+    if not (options["tasks"] or options["run_ids"] or options["recent"]):
+        raise click.UsageError("give the tasks: --tasks FILE, --run ID or --recent N")
+    _check_reports(options["reports"])
+    sys.path.insert(0, str(Path.cwd()))
+    earlier = None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
+    name, retries = options["name"] or new_name(), {} if options["max_retries"] is None else {"max_retries": options["max_retries"]}
+    work = work_of(options["pipeline"], options["verifier"], RunOptions(retries), place, None)
+    compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
+    with only_results_on_stdout():
+        recent = asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"])) if options["recent"] else []
+        runs = sorted({*options["run_ids"], *recent})
+        campaign = Campaign(
+            [] if options["tasks"] is None else tasks_of(options["tasks"]),
+            runs,
+            name,
+            _Confirmation(printer, name, is_given=options["yes"]),
+            budget_of(dict(map(pair, options["budget"]))),
+            options["trial"],
+            options["concurrency"],
+            None if options["quiet"] else _Progress(printer),
+        )
+        experiment = _experiment(compile_pipeline, options, _command(name))
+        with _deployment(place, options["cluster"]) as deploy:
+            evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
+    return _report(printer, EvaluationReport(evaluation, earlier), options)
+
+
+def _check_reports(paths: Sequence[Path]) -> None:
+    for path in paths:
+        if path.suffix.lower() not in (".json", ".html") or not path.parent.is_dir():
+            raise click.UsageError(f"--report must be a .json or .html file in an existing directory, got {path}.")
+
+
+def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPipeline:
+    from agentraft_ray.cluster._pipeline_references import load_reference  # noqa: PLC0415
+
+    return load_reference(pipeline, verifier, settings).compiled
+
+
+def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mapping[str, Any], command: str) -> Experiment:
+    from agentraft_ray.evaluation._engine import faults_named  # noqa: PLC0415
+    from agentraft_ray.evaluation._injection import Safety  # noqa: PLC0415
+    from agentraft_ray.evaluation._jobs import Experiment  # noqa: PLC0415
+
+    stubs: Any = {} if options["stubs"] is None else import_object(options["stubs"])
+    if not isinstance(stubs, Mapping):
+        raise InvalidConfig(f"--stubs must name a dict, got {type(stubs).__name__}.")
+    return Experiment(
+        compile=compile_pipeline,
+        faults=faults_named([one for name in options["fault"] for one in _faults(name)] or None),
+        steps=frozenset(options["step"]) or None,
+        mode="detect" if options["detect"] else "full",
+        seed=options["seed"],
+        repeats=options["repeats"],
+        controls=options["controls"],
+        unprotected=options["unprotected"],
+        scorer=None if options["scorer"] is None else import_object(options["scorer"]),
+        answer=None if options["answer"] is None else partial(_constant, options["answer"]),
+        independent_reads=frozenset(options["independent_read"]),
+        safety=Safety(frozenset((*options["read_only"], *options["independent_read"])), dict(stubs)),
+        command=command,
+    )
+
+
+def _faults(name: str) -> Sequence[Fault | str]:
+    found: Any = import_object(name) if ":" in name else name
+    return found if isinstance(found, list | tuple) else [found]
+
+
+def _constant(answer: str, _: str) -> str:
+    return answer
+
+
+def _command(name: str) -> str:
+    """Return the command line with the options that a trial depends on. The engine adds the stored runs that it needs."""
+    ctx = click.get_current_context()
+    words = ["agentraft", "eval", ctx.params["pipeline"]]
+    for option in ctx.command.params[1:]:
+        key = option.name or ""
+        if key in _NOT_REPRODUCED or ctx.get_parameter_source(key) is not click.core.ParameterSource.COMMANDLINE:
+            continue
+        value = ctx.params[key]
+        if isinstance(value, bool):
+            words += option.opts[:1] if value else option.secondary_opts[:1]
+        else:
+            words += [word for one in (value if isinstance(value, tuple) else [value]) for word in (option.opts[0], str(one))]
+    return shlex.join([*words, "--name", name])
+
+
+async def _recent(place: ClusterSettings, pipeline: str, count: int) -> list[str]:
+    from agentraft_ray.client import RunFilter  # noqa: PLC0415
+
+    found: list[str] = []
+    async with client_of(place) as client:
+        page = await client.page(wanted := RunFilter(frozenset({"succeeded"}), pipeline))
+        while len(found := found + [run.run_id for run in page.runs]) < count and page.next is not None:
+            page = await client.page(wanted, after=page.next)
+    if not found:
+        raise InvalidConfig(f"the store must have a run of pipeline {pipeline!r} that has succeeded, got none. Use --tasks.")
+    return found[:count]
+
+
+@contextmanager
+def _deployment(place: ClusterSettings, on_cluster: bool | None) -> Iterator[Callable[..., Coordinator]]:
+    """Yield `wrap` with the store or the cluster of the settings."""
+    from agentraft_ray._api import wrap  # noqa: PLC0415
+
+    if not (bool(os.environ.get("RAY_ADDRESS")) if on_cluster is None else on_cluster):
+        from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
+
+        key = None if place.encryption_key is None else place.encryption_key.get_secret_value()
+        yield partial(wrap, store=store_of(place), encryption_key=key)
+        return
+    from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
+
+    find_here(place, place.name)
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - imports Ray
+
+    with Cluster.auto(**{name: value for name in place.model_fields_set if (value := getattr(place, name)) is not None}) as cluster:
+        yield partial(wrap, cluster=cluster)
+
+
+class _Confirmation:
+    """Explains what would run again, and asks whether it may."""
+
+    def __init__(self, printer: Printer, name: str, *, is_given: bool) -> None:
+        self._printer = printer
+        self._name = name
+        self._is_given = is_given
+        self._is_first = True
+
+    def __call__(self, tools: Sequence[str]) -> bool:
+        if self._is_first:
+            self._printer.note("Declared effects will not run. Step code will, so I/O that bypasses the step's context runs again.")
+        if tools:
+            self._printer.note(f"These tools are declared neither as effects nor as read-only, and would run again: {', '.join(tools)}")
+        try:
+            is_confirmed = self._is_given or click.confirm("Continue?", err=True)
+        except click.Abort:  # there is no input
+            is_confirmed = False
+        if is_confirmed and self._is_first:
+            self._printer.note(f"To resume after an interruption, add --name {self._name}")
+        self._is_first = False
+        return is_confirmed
+
+
+class _Progress:
+    def __init__(self, printer: Printer) -> None:
+        self._printer = printer
+        self._shown_at = time.monotonic()
+
+    def __call__(self, finished: int, planned: int) -> None:
+        if time.monotonic() - self._shown_at >= _PROGRESS_S:
+            self._shown_at = time.monotonic()
+            self._printer.note(f"{finished:,} of {planned:,} jobs")
+
+
+def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, Any]) -> int:
+    import msgspec  # noqa: PLC0415
+
+    for path in options["reports"]:
+        report.save(path)
+    if printer.as_json:
+        echo(as_json(msgspec.json.decode(report.to_json())))
+    elif options["trial"] and report.evaluation.trials:
+        echo(as_json(msgspec.to_builtins(report.evaluation.trials[0]), indent=2))
+    else:
+        printer.line(str(report))
+    if options["max_silent_rate"] is not None and (reason := report.violation(options["max_silent_rate"])):
+        printer.note(reason)
+        return FAILED
+    return STOPPED if report.evaluation.incomplete else OK

@@ -1,0 +1,96 @@
+"""Asks the verifiers about a changed output directly. No step runs, and no log is written."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Any
+
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray._runtime.judging import verdict_about
+from agentraft_ray._runtime.outputs import History, PastType, task_copy
+from agentraft_ray.evaluation._injection import Injection
+from agentraft_ray.evaluation._recording import Recording
+from agentraft_ray.evaluation._sandbox import SandboxRun
+from agentraft_ray.evaluation._scoring import MAX_REASON_CHARS, usage_of
+from agentraft_ray.evaluation._trials import Catch, TrialRun, Usage
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import VerifyInput
+
+__all__ = ["Detector"]
+
+
+class Detector:
+    """Verifies outputs in the context of a recorded run: its task, its earlier outputs and the step's calls."""
+
+    def __init__(self, compiled: CompiledPipeline, clean: Recording) -> None:
+        self.plan = compiled.plan
+        self._compiled = compiled
+        self._clean = clean
+        self._checked = HostedPipeline(compiled).checked
+
+    def value(self, step: int) -> Any:
+        """See `CommittedOutputs.value`."""
+        return self.decode(step, self._clean.output(step))
+
+    def decode(self, step: int, data: bytes) -> Any:
+        """See `CommittedOutputs.decode`."""
+        return PastType(self._compiled.output_types[step % self.plan.width]).decode(data)
+
+    async def output(self, injection: Injection) -> tuple[TrialRun, Cost]:
+        """Return whether the verifiers detect a changed output, and the cost of their verdict."""
+        began = time.perf_counter()
+        verdict = await self._verdict(injection.site.step, injection.data)
+        spent = Usage(verdict.cost.tokens, float(verdict.cost.usd_at_least), time.perf_counter() - began)
+        if verdict.passed:
+            return TrialRun(outcome="missed", spent=spent), verdict.cost
+        catch = _catch(verdict, injection.step)
+        if verdict.kind is VerdictKind.FAULT:
+            return TrialRun(outcome="inconclusive", detail=f"The verifier {catch.by} failed: {catch.reason}", spent=spent), verdict.cost
+        return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
+
+    def guard(self, run: SandboxRun) -> TrialRun:
+        """Return whether the guard of a run that stopped there has detected the changed arguments."""
+        verdicts, injection, spent = run.interceptor.verdicts, run.interceptor.injection, usage_of(run.spent)
+        assert injection is not None
+        if verdicts is None:
+            return TrialRun(outcome="inconclusive", detail="The replay did not reach the guard without a new call.", spent=spent)
+        if objection := next((one for one in verdicts if one.blocks or one.outcome == "abstain"), None):
+            return TrialRun(
+                outcome="detected", caught=Catch(objection.rule, injection.step, objection.hint[:MAX_REASON_CHARS]), spent=spent
+            )
+        if all(one.passed for one in verdicts):
+            return TrialRun(outcome="missed", spent=spent)
+        return TrialRun(outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent)
+
+    async def recheck(self) -> tuple[list[Catch], Cost]:
+        """Return the objections to the outputs that other verifiers have passed, and the cost of the verdicts."""
+        alarms, cost = [], FREE
+        for step in self._clean.reverified:
+            verdict = await self._verdict(step, self._clean.output(step))
+            alarms += [] if verdict.passed else [_catch(verdict, self.plan.name(step))]
+            cost += verdict.cost
+        return alarms, cost
+
+    async def _verdict(self, step: int, data: bytes) -> VerificationResult:
+        compiled, clean, timeout_s = self._compiled, self._clean, self._compiled.limits.verifier_timeout_s
+
+        def request() -> VerifyInput:
+            output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
+            task, attempt = task_copy(clean.state.task), clean.commit(step).certificate.attempt
+            return VerifyInput(
+                task, compiled.pipeline.steps[step], output, History(self, step, {}), attempt, timeout_s, calls=clean.trace(step)
+            )
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False)
+        except TimeoutError:
+            return VerificationResult.fault(f"there was no verdict within {timeout_s:g} s", verifier=compiled.verifier_of(step).name)
+        assert verdict is not None
+        return verdict
+
+
+def _catch(verdict: VerificationResult, step: str) -> Catch:
+    return Catch(verdict.verifier, step, abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS))

@@ -1,0 +1,531 @@
+"""`evaluate`: plans the jobs of an evaluation, keeps them within its budget, and collects their records."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import re
+import time
+import uuid
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, TypedDict, TypeVar, Unpack
+
+import msgspec
+
+from agentraft_ray._api import ClusterPort, wrap
+from agentraft_ray._identity import check_run_id, digest_of_parts
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.definitions import step_modules
+from agentraft_ray._runtime.import_paths import import_object, path_of
+from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray.checkpoint.base import CheckpointStore
+from agentraft_ray.client._client import Client
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.config import AgentRaftConfig
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
+from agentraft_ray.evaluation._faults import Fault
+from agentraft_ray.evaluation._injection import Safety
+from agentraft_ray.evaluation._jobs import MAX_JOB_BYTES, CleanJob, Experiment, JobResult, JobStep, TrialJob
+from agentraft_ray.evaluation._library import FAULTS
+from agentraft_ray.evaluation._recording import read_recording
+from agentraft_ray.evaluation._report import EvaluationReport
+from agentraft_ray.evaluation._sandbox import Answer, NoVerifier, check_placement
+from agentraft_ray.evaluation._scoring import Scorer, scorer_parameters
+from agentraft_ray.evaluation._tools import known_tools
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial
+from agentraft_ray.limits import Budget, Limits, OnUndecided, Price
+from agentraft_ray.pipeline import Pipeline, Step, Task
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import Redact
+from agentraft_ray.verifier.base import Verifier
+
+__all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
+
+T = TypeVar("T")
+
+Confirm = Callable[[Sequence[str]], bool]
+"""Takes the names of undeclared tools, and returns whether they may run."""
+
+_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_TRIALS_PER_JOB = 8
+_FREE_TRIALS_PER_JOB = 2_000  # where verifiers of fixed rules do all the work
+_OTHER_TASKS = 3  # whose values a fault can use
+_NEVER = 1_000_000_000  # failed jobs in a row that open the breaker
+
+
+class PipelineOptions(TypedDict, total=False):
+    """The keyword arguments of `wrap` that `evaluate` accepts."""
+
+    verifier: Verifier | str | None
+    max_retries: int
+    rollback_on_failure: bool
+    config: AgentRaftConfig | None
+    outage_timeout_s: float
+    prices: Mapping[str, Price] | None
+    max_rollback_depth: int
+    rollback_on_exhaustion: bool
+    on_undecided: OnUndecided | None
+    redact: Redact | str | None
+    limits: Limits | None
+
+
+async def evaluate(
+    pipeline: Pipeline | str,
+    tasks: Iterable[Task] = (),
+    *,
+    runs: Iterable[str] = (),
+    source: Client | None = None,
+    faults: Iterable[Fault | str] | None = None,
+    steps: Collection[str] | None = None,
+    mode: Mode = "full",
+    scorer: Scorer | None = None,
+    controls: int = 1,
+    unprotected: bool = False,
+    seed: int = 0,
+    repeats: int = 1,
+    trial: str = "",
+    read_only: Collection[str | Callable[..., Any]] = (),
+    independent_reads: Collection[str | Callable[..., Any]] = (),
+    confirm: bool | Confirm = False,
+    stubs: Mapping[str, Any] | None = None,
+    answer: Answer | None = None,
+    budget: Budget | None = None,
+    run_budget: Budget | None = None,
+    name: str | None = None,
+    store: CheckpointStore | str | Path | None = None,
+    encryption_key: bytes | str | None = None,
+    cluster: ClusterPort | None = None,
+    max_concurrency: int = 16,
+    on_progress: Callable[[int, int], None] | None = None,
+    **policy: Unpack[PipelineOptions],
+) -> EvaluationReport:
+    """Inject faults into a pipeline, and report how each of them ends.
+
+    Each task runs once without a fault. For each fault, that run is replayed up to the fault's
+    site and continued from there, with and without verifiers and guards. Declared effects never
+    run. Step code does run, so I/O that bypasses the step's context happens again.
+
+    Args:
+        pipeline: The pipeline, or its import path.
+        tasks: The tasks to record. Give them ids to resume or compare evaluations.
+        runs: The ids of stored runs to use as clean runs. They are only read.
+        source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`.
+        faults: The faults, or the names of built-in ones. Defaults to all built-in faults.
+        steps: The names of the steps in which to inject faults. Defaults to all steps.
+        mode: "full", or "detect" to ask only whether the verifiers and guards at a fault detect
+            it. That mode makes no model call for the agent after the clean run.
+        scorer: A sync or async function that returns True for a correct run. Its parameters are
+            bound by name, and can be `task`, `output`, `outputs` (by step), `effects` (a tuple of
+            `TracedCall`) and `expected` (the clean run's output). Without a scorer, the output
+            must equal the clean run's. So must the effects, unless the scorer takes `effects`.
+        controls: How often each task is repeated without a fault, to detect nondeterminism.
+        unprotected: Whether to also run each task without verifiers and guards. Requires `scorer`.
+        seed: The seed of the faults' random choices.
+        repeats: The number of seeds for each fault and site, counting up from `seed`.
+        trial: The id of the only trial to make.
+        read_only: The tools that are safe to run again, as names or functions.
+        independent_reads: The read-only tools whose results no effect changes. Any other read
+            after an effect that has not really happened makes a trial inconclusive.
+        confirm: Whether tools that are declared neither as effects nor as read-only may run, or
+            a function that takes their names and decides. It is called before anything runs, even
+            with no names, and again for each tool that is found later.
+        stubs: The results of effects by name. A function receives the effect's arguments as
+            keywords. A tool that is named here never runs either.
+        answer: A function that answers the text of a question, or returns None. The answers of
+            the clean run are repeated without it.
+        budget: The limit on the tokens, dollars and seconds of the whole evaluation. A job
+            that has started, at most eight faults, is finished.
+        run_budget: The budget of each run, which `wrap` calls `budget`.
+        name: The name under which results are stored. An evaluation with the same name and
+            settings resumes, even if code has changed. Defaults to a new name.
+        store: The store of those results; see `wrap`. Defaults to "memory".
+        encryption_key: The key of that store; see `wrap`.
+        cluster: A cluster on which to run the jobs.
+        max_concurrency: The maximum number of concurrent jobs.
+        on_progress: Receives the numbers of finished and planned jobs.
+        **policy: The verifier and the other settings of the pipeline, as for `wrap`.
+
+    Returns:
+        The report. Its `evaluation` has the record of each trial.
+
+    Raises:
+        InvalidConfig: An argument is invalid, or an undeclared tool was not confirmed.
+        RunNotFound: One of `runs` does not exist.
+        AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
+    """
+    found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    if isinstance(found, Pipeline):
+        check_placement(found)
+    if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
+        pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
+    independent = _names("independent_reads", independent_reads)
+    experiment = Experiment(
+        compile=partial(_compiled, pipeline, run_budget, policy),
+        faults=faults_named(faults),
+        steps=None if steps is None else _names("steps", steps),
+        mode=mode,
+        seed=seed,
+        repeats=repeats,
+        controls=controls,
+        unprotected=unprotected,
+        scorer=scorer,
+        answer=answer,
+        independent_reads=independent,
+        safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {})),
+    )
+    store = "memory" if store is None and cluster is None else store
+    deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
+    campaign = Campaign(list(tasks), sorted(_names("runs", runs)), name or new_name(), confirm, budget, trial, max_concurrency, on_progress)
+    return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
+
+
+def _compiled(pipeline: Pipeline | str, budget: Budget | None, policy: PipelineOptions) -> CompiledPipeline:
+    return wrap(pipeline, store="memory", budget=budget, **policy).compiled
+
+
+def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[str]:
+    if isinstance(given, str):
+        raise InvalidConfig(f"{option} must be a collection, got the string {given!r}. Write {option}=[{given!r}].")
+    return frozenset(one if isinstance(one, str) else getattr(one, "name", None) or one.__name__ for one in given)
+
+
+def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
+    """Return the given faults, or all built-in faults for None. Raises InvalidConfig."""
+    found = []
+    for one in FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults:
+        if not isinstance(one, Fault) and one not in FAULTS:
+            raise InvalidConfig(f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {one!r:.100}.")
+        found.append(one if isinstance(one, Fault) else FAULTS[one])
+    _check_unique("fault names", (fault.name for fault in found))
+    return tuple(found)
+
+
+def _check_unique(what: str, names: Iterable[str]) -> None:
+    if repeated := [name for name, count in Counter(names).items() if count > 1]:
+        raise InvalidConfig(f"{what} must be unique, got {repeated[0]!r} more than once.")
+
+
+def new_name() -> str:
+    """Return a name for a new evaluation."""
+    return f"{time.strftime('%Y%m%d')}-{uuid.uuid4().hex[:8]}"
+
+
+@dataclass(frozen=True)
+class Campaign:
+    """The settings of an evaluation that only its driver needs; see `evaluate`."""
+
+    tasks: Sequence[Task]
+    runs: Sequence[str]
+    name: str
+    confirm: bool | Confirm = False
+    budget: Budget | None = None
+    trial: str = ""
+    max_concurrency: int = 16
+    on_progress: Callable[[int, int], None] | None = field(default=None, repr=False)
+
+
+async def run_campaign(experiment: Experiment, campaign: Campaign, deploy: Callable[..., Coordinator], source: Client | None) -> Evaluation:
+    """Run an evaluation. `deploy` is `wrap` with the store or cluster of the jobs."""
+    compiled = experiment.compile()
+    _check(experiment, campaign, compiled)
+    if experiment.mode == "detect":
+        experiment = dataclasses.replace(experiment, controls=0)
+    async with AsyncExitStack() as coordinators:
+        jobs = _Jobs(experiment, campaign, compiled, deploy, coordinators)
+        return await _Driver(experiment, campaign, compiled, jobs).run(source)
+
+
+def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline) -> None:
+    if not campaign.tasks and not campaign.runs:
+        raise InvalidConfig("an evaluation must have tasks or stored runs, got neither.")
+    for task in campaign.tasks:
+        if not isinstance(task, Task):
+            raise InvalidConfig(f"tasks must be Task objects, got {type(task).__name__}.")
+    _check_unique("the ids of tasks and runs", [*(task.id for task in campaign.tasks), *campaign.runs])
+    if experiment.mode not in ("full", "detect"):
+        raise InvalidConfig(f"mode must be 'full' or 'detect', got {experiment.mode!r}.")
+    numbers = {"controls": (experiment.controls, 0), "repeats": (experiment.repeats, 1), "max_concurrency": (campaign.max_concurrency, 1)}
+    for option, (value, least) in {**numbers, "seed": (experiment.seed, 0)}.items():
+        if not isinstance(value, int) or not least <= value < 2**62:
+            raise InvalidConfig(f"{option} must be an integer of at least {least}, got {value!r}.")
+    if not _NAME.fullmatch(campaign.name):
+        raise InvalidConfig(f"name must be 1 to 64 letters, digits, dots, underscores or hyphens, got {campaign.name!r}.")
+    if unknown := sorted(step for step in experiment.steps or () if compiled.plan.index_of(step) is None):
+        raise InvalidConfig(f"steps must be steps of pipeline {compiled.pipeline.name!r}, got {unknown}.")
+    if campaign.budget is not None and campaign.budget.attempts is not None:
+        raise InvalidConfig("the budget of an evaluation must limit tokens, usd or seconds, got attempts.")
+    if experiment.unprotected and experiment.scorer is None:
+        raise InvalidConfig("unprotected runs must have a scorer that decides which of them are right, got none.")
+    scorer_parameters(experiment.scorer)
+
+
+class _Jobs:
+    """Runs jobs within the budget, and has the tools that they need confirmed.
+
+    Attributes:
+        tools: The undeclared tools that have run.
+        incomplete: Why a job was not started, or "".
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        campaign: Campaign,
+        compiled: CompiledPipeline,
+        deploy: Callable[..., Coordinator],
+        coordinators: AsyncExitStack,
+    ) -> None:
+        self.tools: set[str] = set()
+        self.incomplete = ""
+        self._experiment = experiment
+        self._campaign = campaign
+        self._deploy = deploy
+        self._coordinators = coordinators
+        self._pipeline_name = f"evaluation of {compiled.pipeline.name}"
+        self._declared = experiment.safety.allowed or frozenset()
+        self._allowed = None if campaign.confirm is True else self._declared
+        self._identity = _identity_of(experiment, compiled)
+        self._began = time.monotonic()
+        self._spent = self._largest = FREE
+        self._running = self._finished = self._planned = 0
+        self._has_ended = asyncio.Condition()
+        self.coordinator = self._new_coordinator()
+
+    def _new_coordinator(self) -> Coordinator:
+        safety = dataclasses.replace(self._experiment.safety, allowed=self._allowed)
+        step = Step("job", JobStep(dataclasses.replace(self._experiment, safety=safety)))
+        limits = Limits(max_payload_bytes=MAX_JOB_BYTES)
+        options = {"verifier": NoVerifier(), "max_retries": 0, "failure_threshold": _NEVER, "cooldown_seconds": 0.0, "limits": limits}
+        coordinator = self._deploy(Pipeline([step], self._pipeline_name), **options)
+        self._coordinators.push_async_callback(coordinator.close)
+        return coordinator
+
+    def confirm(self, tools: Iterable[str], *, is_first: bool = False) -> None:
+        """Allow tools to run, or raise InvalidConfig unless the user confirms them."""
+        if self._allowed is None:
+            return
+        confirm, new = self._campaign.confirm, sorted(set(tools) - self._allowed - self._experiment.safety.stubs.keys())
+        if not new and not (is_first and callable(confirm)):
+            return
+        if not callable(confirm) or not confirm(new):
+            if not new:
+                raise InvalidConfig("the evaluation must be confirmed, because I/O that bypasses the context runs again. Pass --yes.")
+            raise InvalidConfig(
+                f"the tools of an evaluated pipeline must be declared as effects or as read-only, got {', '.join(new)}. They would run "
+                "again for every fault, as does I/O that bypasses the step's context. List the safe ones in read_only= (--read-only), "
+                "make the others effects, or pass confirm=True (--yes)."
+            )
+        self._allowed = self._allowed.union(new)
+        self.coordinator = self._new_coordinator()
+
+    async def run_all(self, jobs: Sequence[Callable[[], CleanJob | TrialJob]]) -> list[JobResult | None]:
+        """Run jobs in order, and return their results. The result of a job that the budget did not allow is None."""
+        results: list[JobResult | None] = [None] * len(jobs)
+        pending = iter(enumerate(jobs))
+        self._planned += len(jobs)
+
+        async def work(count: int | None) -> None:
+            for index, job in itertools.islice(pending, count):
+                if not await self._admit():
+                    return
+                results[index] = await self._run(job())
+
+        if self._campaign.budget is not None or (self._allowed is not None and not self._finished):
+            await work(1)  # one job shows what the others cost and which tools they need
+        await _all(work(None) for _ in range(min(len(jobs), self._campaign.max_concurrency)))
+        return results
+
+    async def _admit(self) -> bool:
+        """Wait until the budget covers the running jobs, each at the highest cost so far. Return False if it is used up."""
+        async with self._has_ended:
+            while self._running and self._exceeded(self._running):
+                await self._has_ended.wait()
+            if reason := self._exceeded(0):
+                self.incomplete = f"{reason} Run it again with the name {self._campaign.name!r} and a higher budget to continue."
+                return False
+            self._running += 1
+            return True
+
+    def _exceeded(self, running: int) -> str:
+        budget, spent, largest = self._campaign.budget, self._spent, self._largest
+        if budget is None:
+            return ""
+        if budget.usd is not None and spent.usd is None:
+            return "The budget in dollars cannot be kept, because the price of a model is unknown. Pass prices=."
+        used = {
+            "tokens": spent.tokens + running * largest.tokens,
+            "usd": spent.usd_at_least + running * largest.usd_at_least,
+            "seconds": time.monotonic() - self._began,
+        }
+        reached = (name for name, value in used.items() if getattr(budget, name) is not None and value >= getattr(budget, name))
+        return next((f"The evaluation has used its budget ({name}={getattr(budget, name):g})." for name in reached), "")
+
+    async def _run(self, job: CleanJob | TrialJob) -> JobResult:
+        trials: list[Trial] = []
+        try:
+            for number in itertools.count():
+                result = await self._execute(job, number)
+                trials += result.trials
+                self.tools |= result.tools - self._declared
+                if not result.undeclared:
+                    break
+                self.confirm(result.undeclared)
+                job = msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
+        finally:
+            async with self._has_ended:
+                self._running -= 1
+                self._has_ended.notify_all()
+        self._finished += 1
+        if self._campaign.on_progress is not None:
+            self._campaign.on_progress(self._finished, self._planned)
+        result.trials = trials
+        return result
+
+    async def _execute(self, job: CleanJob | TrialJob, number: int) -> JobResult:
+        data, coordinator = msgspec.msgpack.encode(job), self.coordinator
+        is_repeated = isinstance(job, TrialJob) and job.only
+        key = uuid.uuid4().hex if is_repeated else digest_of_parts(self._identity, data).hex()[:24]
+        task = Task(f"Evaluate task {job.task_id}", {"job": data}, f"eval-{self._campaign.name}-{key}-{number}")
+        began, result = time.time(), await coordinator.run(task)
+        if (
+            result.status in ("failed", "cancelled")
+            and (await coordinator.connection.call(coordinator.client.logs.admitted(task.id))).at < began
+        ):
+            result = await coordinator.retry(task.id)  # it failed before the evaluation was resumed
+        if not result.success:
+            step = result.failed_step
+            raise AgentRaftError(f"the evaluation of task {job.task_id!r} failed: {step.error if step else result.error}", run_id=task.id)
+        self._spent += result.cost
+        self._largest = Cost(max(self._largest.tokens, result.cost.tokens), max(self._largest.usd_at_least, result.cost.usd_at_least))
+        return msgspec.msgpack.decode(result.output, type=JobResult)
+
+
+async def _all(work: Iterable[Awaitable[None]]) -> None:
+    """Await coroutines concurrently. The first exception cancels the others."""
+    tasks = [asyncio.ensure_future(one) for one in work]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
+    """Return a digest of the settings that stored results depend on."""
+    names = [[fault.name for fault in experiment.faults], experiment.steps, experiment.independent_reads, set(experiment.safety.stubs)]
+    functions = [getattr(one, "__qualname__", one is not None) for one in (experiment.scorer, experiment.answer)]
+    numbers = [experiment.mode, experiment.seed, experiment.repeats, experiment.controls, experiment.unprotected]
+    return digest_of_parts(msgspec.json.encode([compiled.plan.spec, names, functions, numbers], order="deterministic"))
+
+
+class _Driver:
+    """Makes the clean runs of an evaluation, and then their trials."""
+
+    def __init__(self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs) -> None:
+        self._experiment = experiment
+        self._campaign = campaign
+        self._compiled = compiled
+        self._jobs = jobs
+        self._unusable: list[CleanRun] = []
+        self._recorded_tools: set[str] = set()
+
+    async def run(self, source: Client | None) -> Evaluation:
+        experiment, campaign, compiled = self._experiment, self._campaign, self._compiled
+        planned = [*await self._stored_runs(source), *map(self._task, campaign.tasks)]
+        if campaign.trial:
+            planned = _around(planned, campaign.trial)
+        calls_tools = experiment.mode == "full" or campaign.tasks or experiment.unprotected
+        self._jobs.confirm(known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (), is_first=True)
+        assessed = await self._jobs.run_all([partial(_itself, job) for job in planned])
+        results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
+        trials = sorted((trial for result in results if result is not None for trial in result.trials), key=lambda trial: trial.id)
+        clean_runs = [*self._unusable, *(one.clean for one in assessed if one is not None and one.clean is not None)]
+        if campaign.trial and not trials and not self._jobs.incomplete:
+            raise InvalidConfig(f"trial must be a trial of this evaluation, got {campaign.trial!r}. Use its tasks, faults and seed.")
+        return Evaluation(
+            pipeline=compiled.pipeline.name,
+            steps=tuple(map(compiled.plan.name, range(compiled.plan.size))),
+            mode=experiment.mode,
+            seed=experiment.seed,
+            has_scorer=experiment.scorer is not None,
+            clean_runs=tuple(clean_runs),
+            trials=tuple(trials),
+            incomplete=self._jobs.incomplete,
+            warnings=tuple(self._warnings(clean_runs)),
+        )
+
+    def _task(self, task: Task) -> CleanJob:
+        # A run id of its own gives the steps other idempotency keys than a real run of the task has.
+        run_id = "eval-" + digest_of_parts(self._campaign.name.encode(), task.id.encode(errors="replace")).hex()[:16]
+        return CleanJob(task.id, run_id, task_record(task, self._compiled.limits))
+
+    async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
+        jobs, coordinator = [], self._jobs.coordinator
+        if source is not None:
+            await source.store.open()
+        for run_id in map(check_run_id, self._campaign.runs):
+            reading = read_recording((source or coordinator.client).logs, run_id, is_simulated=False)
+            recording = await (coordinator.connection.call(reading) if source is None else reading)
+            status = "waiting" if recording.state.finished is None else recording.state.finished.outcome
+            if status != "succeeded":
+                self._unusable.append(CleanRun(task_id=run_id, status=status, skipped="The stored run has not succeeded."))
+                continue
+            try:
+                jobs.append(CleanJob(run_id, run_id, recording=recording.under(self._compiled.plan).encode()))
+            except FingerprintMismatch as error:
+                self._unusable.append(CleanRun(task_id=run_id, skipped=f"The stored run cannot be used: {error}."))
+            else:
+                self._recorded_tools |= recording.tools
+        return jobs
+
+    def _trial_jobs(self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]) -> list[Callable[[], TrialJob]]:
+        """Return the jobs of all tasks in turn, so that a budget that ends early has reached each task."""
+        only, size, tasks = self._campaign.trial, self._job_size(), []
+        for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
+            if clean is None or not clean.candidates or (only and index):
+                continue
+            window = [(index + step) % len(planned) for step in range(min(len(planned), _OTHER_TASKS + 1))]
+            others = [other.values for one in window[1:] if (other := assessed[one]) is not None]
+            runs = [planned[one].run_id for one in window if planned[one].task is None]
+            make = partial(TrialJob, job.task_id, clean.recording, clean.stability, others, runs)
+            starts = range(0, clean.candidates, clean.candidates if only else size)
+            tasks.append([partial(make, start, min(start + starts.step, clean.candidates), only) for start in starts])
+        return [job for turn in itertools.zip_longest(*tasks) for job in turn if job is not None]
+
+    def _job_size(self) -> int:
+        pairs = zip(self._compiled.verifiers, self._compiled.pipeline.block, strict=True)
+        is_free = self._experiment.mode == "detect" and all(verifier.is_cheap(step.criticality) for verifier, step in pairs)
+        return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
+
+    def _warnings(self, clean_runs: Sequence[CleanRun]) -> Iterable[str]:
+        if skipped := [one for one in clean_runs if one.skipped]:
+            yield f"No faults were injected into {len(skipped)} of {len(clean_runs)} tasks. {skipped[0].task_id}: {skipped[0].skipped}"
+        if self._experiment.scorer is None and (differing := sum(bool(one.controls_differing) for one in clean_runs)):
+            yield (
+                f"{differing} of {len(clean_runs)} tasks end differently when they are repeated without a fault, so a difference from "
+                "the clean run proves nothing. Pass a scorer."
+            )
+        if self._experiment.mode == "full" and any(step.needs_approval or step.approve_before for step in self._compiled.pipeline.block):
+            yield "Approvals that the clean run needed were granted without review, so faults that a reviewer would notice count as silent."
+        if self._jobs.tools:
+            yield f"These tools are declared neither as effects nor as read-only, and have run: {', '.join(sorted(self._jobs.tools))}."
+
+
+def _itself(value: T) -> T:
+    return value
+
+
+def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
+    """Return the job of a trial's task, followed by those whose values its fault can use."""
+    matches = [index for index, job in enumerate(planned) if trial.startswith(f"{job.task_id}/")]
+    if not matches:
+        raise InvalidConfig(f"trial must start with the id of a task of this evaluation, got {trial!r}.")
+    index = max(matches, key=lambda one: len(planned[one].task_id))
+    return [*planned[index:], *planned[:index]][: _OTHER_TASKS + 1]

@@ -1,0 +1,40 @@
+"""Bounded excerpts of values, for the records of trials."""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_left
+from typing import Any
+
+from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray.checkpoint._codec import output_as_json
+
+__all__ = ["excerpt", "excerpts"]
+
+_MAX_CHARS = 240
+_CONTEXT_CHARS = 80  # before the first difference
+
+
+def excerpt(value: Any) -> str:
+    """Return the beginning of a value as text."""
+    return _window(_text(value), 0)
+
+
+def excerpts(before: Any, after: Any) -> tuple[str, str]:
+    """Return the parts of two values around their first difference."""
+    one, other = _text(before), _text(after)
+    start = 0
+    if max(len(one), len(other)) > _MAX_CHARS:
+        common = bisect_left(range(min(len(one), len(other))), True, key=lambda index: one[: index + 1] != other[: index + 1])
+        start = max(0, common - _CONTEXT_CHARS)
+    return _window(one, start), _window(other, start)
+
+
+def _text(value: Any) -> str:
+    return value if type(value) is str else json.dumps(output_as_json(value), ensure_ascii=False)
+
+
+def _window(text: str, start: int) -> str:
+    end = start + _MAX_CHARS
+    part = text[start:end]
+    return ("..." if start else "") + (part if part.isascii() else plain_text(part)) + ("..." if end < len(text) else "")

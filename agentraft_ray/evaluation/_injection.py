@@ -1,0 +1,322 @@
+"""The interceptor of an evaluation: it keeps effects and unconfirmed tools from running, and injects one fault."""
+
+from __future__ import annotations
+
+import dataclasses
+import errno
+import functools
+import json
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
+from agentraft_ray._runtime.journal.effects import EffectCall, EffectSpec
+from agentraft_ray._runtime.journal.interception import InjectedError, Substitute
+from agentraft_ray._runtime.journal.recording import encode_view
+from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS, digest_of_arguments
+from agentraft_ray._runtime.outputs import OutputType, PastType
+from agentraft_ray._runtime.traces import traced_call
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.errors import NonRetryableError, OutputMismatch
+from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption
+from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, Site, is_same_effect
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
+
+_STUB_TEXT = "The action was carried out."
+_OUTAGE_TRIES = 3  # of a call; a step fails once, because the run then waits for a second or more
+
+
+@dataclass(frozen=True)
+class Safety:
+    """The calls that may run during an evaluation.
+
+    Attributes:
+        allowed: The tools that were declared read-only or confirmed, or None for all tools.
+        stubs: The results of effects by name, or functions of their arguments.
+    """
+
+    allowed: frozenset[str] | None = frozenset()
+    stubs: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Injection:
+    """One fault at one site.
+
+    Attributes:
+        step: The name of the site's step.
+        disruption: The failure to cause, or None for a changed value.
+        before: The recorded value.
+        after: The changed value.
+        data: For a step's output, the encoded form of `after`.
+        change: Applies the fault again, to a value that has its classes.
+    """
+
+    site: Site
+    step: str
+    disruption: Disruption | None = None
+    before: Any = None
+    after: Any = None
+    data: bytes = b""
+    change: Callable[[Any], Any] | None = None
+
+
+class InjectedTimeoutError(InjectedError, TimeoutError):
+    """A tool did not respond in time."""
+
+
+class InjectedRateLimitError(Exception):
+    """A service responded with HTTP 429."""
+
+    status_code = 429
+
+
+class TrialInterceptor:
+    """See `Interceptor`. It serves one run.
+
+    Args:
+        clean: The run whose receipts effects return, or None.
+        injection: The fault, or None.
+        stops_at_guard: Whether to end the run when a guard has checked the changed effect, or before any other call runs.
+
+    Attributes:
+        is_injected: Whether the run has reached the fault.
+        is_applicable: False if the fault turned out not to change the value.
+        undeclared: The tools that the run needed but was not allowed to call. The run has then failed.
+        tools: The tools that have run.
+        verdicts: With `stops_at_guard`, the guard's verdicts.
+        replayed: The recorded cost of the work that was replaced.
+        skipped_cost: The recorded cost of the step whose output is replaced.
+    """
+
+    def __init__(
+        self,
+        safety: Safety,
+        clean: Recording | None = None,
+        injection: Injection | None = None,
+        *,
+        verifies: bool = True,
+        stops_at_guard: bool = False,
+    ) -> None:
+        self.verifies = verifies
+        self.clean = clean
+        self.injection = injection
+        self.is_injected = injection is not None and injection.disruption == "killed_worker"  # the cut of the log is the fault
+        self.is_applicable = True
+        self.undeclared: set[str] = set()
+        self.tools: set[str] = set()
+        self.verdicts: list[RuleVerdict] | None = None
+        self.replayed = FREE
+        self.skipped_cost = FREE
+        self._safety = safety
+        self._stops_at_guard = stops_at_guard
+        self._is_stopped = False
+        self._attempt: tuple[int, int] | None = None  # whose output is replaced; all samples of a vote receive it
+        self._refusals = 0
+        self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
+
+    def output(self, ctx: StepContext) -> bytes | None:
+        """See `Interceptor.output`."""
+        injection = self.injection
+        if self._is_stopped or (self._stops_at_guard and not self._is_at_step(ctx)):
+            raise NonRetryableError("the evaluation has ended this run")
+        if injection is None or injection.site.call is not None or not self._is_at_step(ctx):
+            return None
+        if not self.is_injected:
+            self.is_injected = True
+            if injection.disruption is not None:
+                raise _error_of(injection.disruption, ctx.step_name)
+            self._attempt, self.replayed = (ctx.lineage, ctx.attempt), self.skipped_cost
+            ctx.add_cost(self.skipped_cost)
+        return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
+
+    def effect(self, ctx: StepContext, scope: Scope, spec: CallSpec, effect: EffectSpec) -> tuple[CallSpec, EffectSpec]:
+        """See `Interceptor.effect`."""
+        injection = self._due(ctx, scope)
+        if injection is None or injection.disruption is not None or spec.trace is None:
+            return spec, effect
+        changed = {name: value for name, value in injection.after.items() if value != injection.before[name]}
+        action = effect.action
+        try:
+            received = {} if action is None else {name: _like(action.arguments.get(name), value) for name, value in changed.items()}
+        except OutputMismatch:  # the framework would have rejected these arguments before the guard saw them
+            self.is_applicable, self._is_stopped = False, True
+            return spec, effect
+        self.is_injected = True
+        arguments = {**spec.trace.arguments(), **changed}
+        trace, digest = dataclasses.replace(spec.trace, arguments=lambda: arguments), digest_of_arguments(injection.after, spec.name)
+        action = action and dataclasses.replace(action, arguments={**action.arguments, **received})
+        spec = dataclasses.replace(spec, name=f"{trace.name} (changed)"[:MAX_NAME_CHARS], arguments=digest, trace=trace)
+        return spec, dataclasses.replace(effect, id=digest_of_parts(effect.id, digest)[:16], action=action)
+
+    async def check(self, call: StepCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]) -> list[RuleVerdict]:
+        """See `Interceptor.check`."""
+        if not self.verifies:
+            return [RuleVerdict(rule, "pass") for rule in rules]
+        verdicts = await run_rules()
+        if self._stops_at_guard and self.is_injected:
+            self.verdicts = verdicts
+            await self._stop(call)
+        return verdicts
+
+    async def result(self, call: StepCall) -> Substitute | None:
+        """See `Interceptor.result`."""
+        trace, is_effect = call.spec.trace, isinstance(call, EffectCall)
+        if self._is_stopped or (self._stops_at_guard and trace is not None and not call.scope.is_in_guard):
+            await self._stop(call)
+        injection = self._due(call.execution.host.ctx, call.scope)
+        if injection is not None and injection.disruption is not None:
+            self._refusals += 1
+            self.is_injected = injection.disruption != "outage" or self._refusals >= _OUTAGE_TRIES
+            raise _error_of(injection.disruption, injection.site.name)
+        if injection is not None and not is_effect:
+            return await self._changed_result(call, injection)
+        if is_effect or (trace is not None and trace.name in self._safety.stubs):
+            return self._receipt(call) or await self._stub(call)
+        if trace is not None and trace.kind == "tool" and trace.name not in BUILT_IN_READS:
+            if self._safety.allowed is not None and trace.name not in self._safety.allowed:
+                self.undeclared.add(trace.name)
+                await self._stop(call)
+            self.tools.add(trace.name)
+        return None
+
+    def child(self, pipeline: Pipeline) -> Pipeline:
+        """See `Interceptor.child`."""
+        if self.verifies:
+            return pipeline
+        if id(pipeline) not in self._children:
+            self._children[id(pipeline)] = (pipeline, without_verifiers(pipeline))
+        return self._children[id(pipeline)][1]
+
+    @property
+    def has_struck(self) -> bool:
+        """Whether the fault has had any effect, even if an outage has not lasted to its end."""
+        return self.is_injected or self._refusals > 0
+
+    def _is_at_step(self, ctx: StepContext) -> bool:
+        clean, injection = self.clean, self.injection
+        return clean is not None and injection is not None and (ctx.run_id, ctx.step_name) == (clean.run_id, injection.step)
+
+    def _due(self, ctx: StepContext, scope: Scope) -> Injection | None:
+        call = None if self.injection is None or self.is_injected else self.injection.site.call
+        return self.injection if call is not None and call.path == scope.path and self._is_at_step(ctx) else None
+
+    async def _stop(self, call: StepCall) -> NoReturn:
+        """Fail the run from outside, so that step code cannot catch the error."""
+        self._is_stopped = True
+        await call.bridge.on_host(call.execution.abort_with(NonRetryableError("the evaluation has ended this run")))
+        raise AssertionError("the attempt has ended")
+
+    async def _changed_result(self, call: StepCall, injection: Injection) -> Substitute:
+        record, output_type = injection.site.call, call.spec.output_type
+        assert record is not None
+        assert record.details is not None
+        assert injection.change is not None
+        data = CallOutcome.of(record).data
+        if record.details.view is not None:  # an adapter's record, which contains the value
+            changed = encode_output(grafted(decode_output(data), injection.before, injection.after))
+            view = encode_view(grafted(traced_call(record, 0, is_repeat=False).result, injection.before, injection.after), changed)
+        else:
+            value = decode_output(data, PastType(output_type))
+            value = injection.after if value == injection.before else injection.change(value)
+            if value is NOT_APPLICABLE:
+                self.is_applicable = False
+                await self._stop(call)
+            changed, view = call.encode(value if output_type is not None else _as_recorded(value, injection.before)), None
+        self.is_injected = True
+        self._charge(call, record)
+        return Substitute(changed, view, state=record.state)
+
+    def _charge(self, call: StepCall, record: CallRecorded) -> None:
+        assert record.details is not None
+        cost = record.details.cost
+        self.replayed += Cost(cost.tokens, cost.usd, record.seconds, cost.known_usd)
+        call.charge(cost, call.scope)
+        if record.is_generated:
+            call.scope.mark_generated()
+
+    def _receipt(self, call: StepCall) -> Substitute | None:
+        """Return the outcome that the clean run recorded for an effect with the same arguments, or None."""
+        if self.clean is None or call.details is None:
+            return None
+        name, arguments, is_redacted = call.details.name, call.details.arguments, self.clean.state.plan.policies.redacts
+        for _, record in self.clean.effects:
+            if record.stage == "ended" and is_same_effect(record, name, call.spec.arguments, arguments, is_redacted=is_redacted):
+                assert record.details is not None
+                outcome = CallOutcome.of(record)
+                self._charge(call, record)
+                if outcome.cause is not None:
+                    raise outcome.cause
+                return Substitute(outcome.data, record.details.view, record.details.error, record.state)
+        return None
+
+    async def _stub(self, call: StepCall) -> Substitute:
+        trace, output_type = call.spec.trace, call.spec.output_type
+        if trace is None or trace.name not in self._safety.stubs:
+            return Substitute(call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation)))
+        value = self._safety.stubs[trace.name]
+        if callable(value):
+            value = await call.bridge.call(functools.partial(value, **trace.arguments()), None)
+        return Substitute(call.encode(value if output_type is not None else _as_recorded(value, "")))
+
+
+def _as_recorded(value: Any, like: Any) -> Any:
+    """Return a tool's result in a form that every adapter reads: text stays text, because only text is a record by itself."""
+    return json.dumps(json_value(value), ensure_ascii=False) if isinstance(like, str) and not isinstance(value, str) else value
+
+
+def _empty(annotation: Any) -> Any:
+    """Return the default stub for a function with this return annotation."""
+    kind = getattr(annotation, "__origin__", annotation)
+    return _STUB_TEXT if kind is str else True if kind is bool else kind() if kind in (int, float, dict, list) else None
+
+
+def _like(received: Any, value: Any) -> Any:
+    """Return a changed argument in the type that the framework gave the original. Raises OutputMismatch."""
+    return value if received is None or type(received) is type(value) else OutputType.of_annotation(type(received)).validate(value, "")
+
+
+def _error_of(disruption: Disruption, name: str) -> Exception:
+    match disruption:
+        case "rate_limit":
+            return InjectedRateLimitError("429 Too Many Requests")
+        case "outage":
+            return ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        case "tool_timeout":
+            return InjectedTimeoutError(f"{name} timed out")
+        case _:
+            return InjectedError(f"{name} failed with an internal error")
+
+
+def grafted(record: Any, before: Any, after: Any) -> Any:
+    """Replace the outermost occurrence of `before` in plain data, in place. Return the result, or `NOT_APPLICABLE` if there is none."""
+    root = [record]
+    containers: deque[Any] = deque([root])
+    while containers:
+        container = containers.popleft()
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if type(item) is type(before) and item == before:
+                container[key] = _as_recorded(after, before)
+                return root[0]
+            if isinstance(item, (dict, list)):
+                containers.append(item)
+    return NOT_APPLICABLE
+
+
+def without_verifiers(pipeline: Pipeline) -> Pipeline:
+    """Return a pipeline whose steps have no verifiers of their own."""
+    bare = Pipeline(
+        [dataclasses.replace(step, verifier=None) for step in pipeline.block], pipeline.name, on_undecided=pipeline.on_undecided
+    )
+    bare.repeats = pipeline.repeats
+    return bare

@@ -1,0 +1,374 @@
+"""The work of an evaluation, divided into jobs: one clean run, or a few of its trials.
+
+A job is the only step of a run of its own, so it executes in this process or on a worker, and its result is durable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from random import Random
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+
+from agentraft_ray._protocol.records import AttemptRejected, CallRecorded, StepCommitted, TaskRecord, abbreviated
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.outputs import task_copy
+from agentraft_ray._runtime.sanitize import described
+from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray.errors import NonRetryableError, OutputMismatch, OutputNotEncodable
+from agentraft_ray.evaluation._detection import Detector
+from agentraft_ray.evaluation._excerpts import excerpts
+from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext
+from agentraft_ray.evaluation._injection import Injection, Safety, TrialInterceptor, grafted
+from agentraft_ray.evaluation._recording import Recording, Site
+from agentraft_ray.evaluation._sandbox import Answer, Sandbox, SandboxRun
+from agentraft_ray.evaluation._scoring import Judge, Scorer, Stability, objections, usage_of
+from agentraft_ray.evaluation._trials import CleanRun, Mode, Trial, TrialRun
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["MAX_JOB_BYTES", "CleanJob", "Experiment", "JobResult", "JobStep", "TrialJob"]
+
+MAX_JOB_BYTES = 64 * 1024 * 1024
+_MAX_SHARED_VALUE_BYTES = 256 * 1024
+_TRIALS_BETWEEN_YIELDS = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class Experiment:
+    """The settings that all jobs share; see `evaluate`. It is pickled for workers.
+
+    Attributes:
+        compile: Returns the pipeline with its verifier and policies.
+        command: The command line that repeats the evaluation, or "".
+    """
+
+    compile: Callable[[], CompiledPipeline]
+    faults: tuple[Fault, ...]
+    steps: frozenset[str] | None = None
+    mode: Mode = "full"
+    seed: int = 0
+    repeats: int = 1
+    controls: int = 1
+    unprotected: bool = False
+    scorer: Scorer | None = None
+    answer: Answer | None = None
+    independent_reads: frozenset[str] = frozenset()
+    safety: Safety = field(default_factory=Safety)
+    command: str = ""
+
+
+class CleanJob(msgspec.Struct, frozen=True, tag=True):
+    """Record and assess a task, or assess the `recording` of a stored run."""
+
+    task_id: str
+    run_id: str
+    task: TaskRecord | None = None
+    recording: bytes = b""
+
+
+class TrialJob(msgspec.Struct, frozen=True, tag=True):
+    """Make the trials from `start` to `stop` of a task's shuffled candidates, or else the one whose id is `only`.
+
+    `others` has the values of the following tasks, and `runs` the ids of the stored runs among all of these.
+    """
+
+    task_id: str
+    recording: bytes
+    stability: Stability
+    others: list[dict[str, bytes]]
+    runs: list[str]
+    start: int
+    stop: int
+    only: str = ""
+
+
+class JobResult(msgspec.Struct):
+    """The result of a job.
+
+    Attributes:
+        undeclared: The tools that stopped the job. It must run again when they are confirmed, from the trial at `start`.
+        tools: The tools that have run.
+        candidates: The number of combinations of site, fault and seed. Not all of them change a value.
+        values: The values at the sites of a clean run, for the faults of other tasks.
+    """
+
+    undeclared: set[str] = set()
+    tools: set[str] = set()
+    trials: list[Trial] = []
+    start: int = 0
+    clean: CleanRun | None = None
+    recording: bytes = b""
+    stability: Stability = Stability()
+    candidates: int = 0
+    values: dict[str, bytes] = {}
+
+
+_jobs = msgspec.msgpack.Decoder(CleanJob | TrialJob)
+
+
+class _Undeclared(Exception):
+    """A run needs a tool that has not been confirmed."""
+
+
+class _Candidate(NamedTuple):
+    site: Site
+    fault: Fault
+    seed: int
+
+
+class JobStep:
+    """The step function that executes a job."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._experiment = experiment
+
+    def __reduce__(self) -> Any:
+        return JobStep, (self._experiment,)
+
+    @cached_property
+    def _sandbox(self) -> Sandbox:
+        return Sandbox(self._experiment.compile(), self._experiment.answer)
+
+    async def __call__(self, ctx: StepContext) -> bytes:
+        """Return the encoded `JobResult` of the job in the task's inputs."""
+        job, work = _jobs.decode(ctx.task.inputs["job"]), _Work(self._experiment, self._sandbox, ctx)
+        try:
+            await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
+        except _Undeclared:
+            pass
+        except Exception as error:  # a scorer or fault is wrong, and a retry would pay for the runs again
+            raise NonRetryableError(described(error)) from error
+        return msgspec.msgpack.encode(work.result)
+
+
+def _key(site: Site) -> str:
+    return f"{site.kind}/{site.label}"
+
+
+class _Work:
+    """One execution of a job."""
+
+    def __init__(self, experiment: Experiment, sandbox: Sandbox, ctx: StepContext) -> None:
+        self.result = JobResult()
+        self._experiment = experiment
+        self._sandbox = sandbox
+        self._compiled = sandbox.compiled
+        self._ctx = ctx
+        self._spent = FREE
+        self._values: dict[str, tuple[Any, list[Any], list[Any]]] = {}
+
+    def _note(self, run: SandboxRun) -> SandboxRun:
+        self._charge(run.spent)
+        self.result.tools |= run.interceptor.tools
+        self.result.undeclared |= run.interceptor.undeclared
+        if run.interceptor.undeclared:
+            raise _Undeclared
+        return run
+
+    def _charge(self, cost: Cost) -> None:
+        self._spent += cost
+        if cost.tokens or cost.usd != 0.0:
+            self._ctx.add_cost(cost)
+
+    def _candidates(self, recording: Recording) -> list[_Candidate]:
+        experiment, plan = self._experiment, self._compiled.plan
+        kinds = ("step_output", "effect_arguments") if experiment.mode == "detect" else None
+        sites = [site for site in recording.sites if experiment.steps is None or plan.name(site.step) in experiment.steps]
+        return [
+            _Candidate(site, fault, experiment.seed + repeat)
+            for site in sites
+            for fault in experiment.faults
+            if site.kind in fault.sites and (kinds is None or (site.kind in kinds and fault.disruption is None))
+            for repeat in range(1 if fault.disruption else experiment.repeats)
+        ]
+
+    # --- clean runs ----------------------------------------------------------------------------------------------------------
+
+    async def assess(self, job: CleanJob) -> None:
+        """Make or load a clean run, decide whether faults can be injected into it, and run its controls."""
+        experiment, result = self._experiment, self.result
+        if job.task is None:
+            clean, status = Recording.decode(job.recording), "succeeded"
+            alarms, verdict_cost = await Detector(self._compiled, clean).recheck()
+            self._charge(verdict_cost)
+            skipped = "The present verifiers do not pass its recorded outputs." if alarms else ""
+        else:
+            run = self._note(await self._sandbox.run(task_copy(job.task), job.run_id, TrialInterceptor(experiment.safety)))
+            clean, status, alarms, skipped = run.recording, run.result.status, [], _why_unusable(run)
+        judge = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads)
+        is_correct = await judge.accepts(clean) if experiment.scorer is not None and status == "succeeded" else None
+        encoded = clean.encode()
+        if is_correct is False:
+            skipped = "The scorer rejects the clean run."
+        elif len(encoded) > MAX_JOB_BYTES // 2:
+            skipped = f"Its log has {len(encoded):,} bytes, and the limit is {MAX_JOB_BYTES // 2:,}."
+        controls = [] if skipped else [await self._control(clean, judge) for _ in range(experiment.controls)]
+        unprotected = await self._unprotected(clean, judge) if experiment.unprotected else None
+        result.clean = CleanRun(
+            task_id=job.task_id,
+            status=status,
+            is_correct=is_correct,
+            skipped=skipped,
+            verdicts=_count_verdicts(clean),
+            alarms=(*(one.catch for one in objections(clean.entries) if one.catch.by not in ("error", "reviewer")), *alarms),
+            cost=usage_of(clean.state.cost),
+            verification=usage_of(_verification_cost(clean)),
+            spent=usage_of(self._spent),
+            controls=len(controls),
+            controls_differing=sum(not is_right for is_right, _ in controls),
+            unprotected=unprotected,
+        )
+        if not skipped:
+            result.recording, result.candidates = encoded, len(self._candidates(clean))
+            result.stability = Stability(all(one.output for _, one in controls), all(one.effects for _, one in controls))
+            values = {_key(site): clean.value(site) for site in clean.sites if site.kind != "infrastructure"}
+            result.values = {key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES}
+
+    async def _control(self, clean: Recording, judge: Judge) -> tuple[bool, Stability]:
+        return await judge.control(self._note(await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean))))
+
+    async def _unprotected(self, clean: Recording, judge: Judge) -> Literal["right", "wrong", "stopped"]:
+        run = self._note(await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean, verifies=False)))
+        return "stopped" if not run.result.success else "right" if await judge.accepts(run.recording) else "wrong"
+
+    # --- trials --------------------------------------------------------------------------------------------------------------
+
+    async def inject(self, job: TrialJob) -> None:
+        """Make the job's trials."""
+        experiment, clean = self._experiment, Recording.decode(job.recording)
+        candidates = self._candidates(clean)
+        Random(f"{experiment.seed}/{job.task_id}").shuffle(candidates)
+        judge, detector = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads), Detector(self._compiled, clean)
+        for index in range(job.start, job.stop):
+            self.result.start = index
+            site, fault, seed = candidates[index]
+            trial_id = f"{job.task_id}/{site.label}/{fault.name}/{seed}"
+            injection = None if job.only and job.only != trial_id else self._injection(clean, job, candidates[index], trial_id)
+            if injection is None:
+                continue
+            if experiment.mode == "detect":
+                runs = await self._detect(clean, detector, injection), None
+            else:
+                verified = await self._run(clean, judge, job, injection, verifies=True)
+                runs = verified, verified and await self._run(clean, judge, job, injection, verifies=False)
+            if runs[0] is not None:
+                self.result.trials.append(self._trial(trial_id, job, candidates[index], injection, runs[0], runs[1]))
+            if not index % _TRIALS_BETWEEN_YIELDS:  # verifiers of fixed rules never wait
+                await asyncio.sleep(0)
+
+    async def _run(self, clean: Recording, judge: Judge, job: TrialJob, injection: Injection, *, verifies: bool) -> TrialRun | None:
+        site = injection.site
+        is_killed_in_effect = injection.disruption == "killed_worker" and site.began == site.cut
+        interceptor = TrialInterceptor(self._experiment.safety, clean, injection, verifies=verifies)
+        run = self._note(await self._sandbox.resume(site.cut + 1 if is_killed_in_effect else site.cut, interceptor))
+        return await judge.trial(run, job.stability) if interceptor.is_applicable else None
+
+    async def _detect(self, clean: Recording, detector: Detector, injection: Injection) -> TrialRun | None:
+        if injection.site.kind == "step_output":
+            found, cost = await detector.output(injection)
+            self._charge(cost)
+            return found
+        if not clean.has_rules(injection.site):
+            return TrialRun(outcome="missed", detail="The effect has no guard rules.")
+        interceptor = TrialInterceptor(self._experiment.safety, clean, injection, stops_at_guard=True)
+        run = self._note(await self._sandbox.resume(injection.site.cut, interceptor))
+        return detector.guard(run) if interceptor.is_applicable else None
+
+    def _injection(self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str) -> Injection | None:
+        """Return a candidate's change, or None if it leaves the value as it is or cannot occur at the site."""
+        site, fault, _ = candidate
+        step = self._compiled.plan.name(site.step)
+        if fault.disruption is not None:
+            return Injection(site, step, fault.disruption)
+        before, others, earlier = self._values_at(clean, job, site)
+
+        def change(value: Any) -> Any:
+            random = Random(trial_id)
+            return fault.apply(value, FaultContext(random=random, site=site.kind, name=site.name or step, others=others, earlier=earlier))
+
+        after = change(before)
+        if after is NOT_APPLICABLE or not _can_occur(site, before, after):
+            return None
+        if site.call is not None:
+            return Injection(site, step, None, before, after, change=change)
+        try:
+            data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(after)
+        except OutputNotEncodable:
+            return None
+        return None if data == clean.output(site.step) else Injection(site, step, None, before, after, data)
+
+    def _values_at(self, clean: Recording, job: TrialJob, site: Site) -> tuple[Any, list[Any], list[Any]]:
+        key = _key(site)
+        if key not in self._values:
+            kind = self._compiled.output_types[site.step % self._compiled.plan.width] if site.call is None else None
+            try:
+                before, *others = (
+                    decode_output(data, kind) for data in (clean.value(site), *(one[key] for one in job.others if key in one))
+                )
+            except OutputMismatch:  # a stored run has an output of an older type
+                before, others = decode_output(clean.value(site)), []
+            self._values[key] = before, others, clean.earlier_results(site)
+        return self._values[key]
+
+    def _trial(
+        self, trial_id: str, job: TrialJob, candidate: _Candidate, injection: Injection, verified: TrialRun, unverified: TrialRun | None
+    ) -> Trial:
+        site, fault, seed = candidate
+        before, after = ("", "") if fault.disruption else excerpts(injection.before, injection.after)
+        command = self._experiment.command and " --run ".join([self._experiment.command, *job.runs])
+        return Trial(
+            id=trial_id,
+            task_id=job.task_id,
+            step=injection.step,
+            site=site.kind,
+            call=site.name,
+            fault=fault.name,
+            error_type=fault.error_type.value,
+            seed=seed,
+            before=before,
+            after=after,
+            verified=verified,
+            unverified=unverified,
+            reproduce=f"{command} --trial {shlex.quote(trial_id)}" if command else f"trial={trial_id!r}",
+        )
+
+
+def _can_occur(site: Site, before: Any, after: Any) -> bool:
+    """Return False if a change cannot be expressed at a site."""
+    call = site.call
+    if site.kind == "effect_arguments":  # a call with other parameters fails before it has any effect
+        return isinstance(after, Mapping) and after.keys() == before.keys()
+    if call is None or call.details is None or call.details.view is None:
+        return True
+    assert call.output is not None
+    return grafted(decode_output(call.output.data or b""), before, after) is not NOT_APPLICABLE
+
+
+def _why_unusable(run: SandboxRun) -> str:
+    result = run.result
+    if result.success:
+        return ""
+    reason = abbreviated(result.error or result.status, 300)
+    if any(wait.kind == "answer" for wait in result.waits):
+        return f"The clean run waits for an answer. Pass answer= or --answer. ({reason})"
+    advice = " If it needs the result of an effect, pass stubs= or --stubs." if run.recording.effects else ""
+    return f"The clean run did not succeed ({reason}).{advice}"
+
+
+def _count_verdicts(clean: Recording) -> int:
+    records = [entry.record for entry in clean.entries]
+    checks = (one.check for one in records if isinstance(one, CallRecorded) and one.check is not None)
+    guarded = sum(bool(check.verdicts) and not check.is_copy for check in checks)
+    return guarded + sum(isinstance(one, StepCommitted | AttemptRejected) for one in records) + len(clean.state.proposed)
+
+
+def _verification_cost(clean: Recording) -> Cost:
+    rejected = (one.cost for one in clean.records if isinstance(one, AttemptRejected))
+    passed = (one.certificate.cost or FREE for one in clean.records if isinstance(one, StepCommitted))
+    return sum((*rejected, *passed), FREE)

@@ -1,0 +1,177 @@
+"""Runs a pipeline on the real runtime, in a private store and under an interceptor."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import time
+from collections.abc import Callable
+from functools import cached_property
+from typing import NamedTuple
+
+from agentraft_ray._api import coordinator_of
+from agentraft_ray._protocol.records import OutputProposed, is_for_people
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.journal.interception import current_interceptor
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.client._views import WaitView
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._injection import TrialInterceptor, without_verifiers
+from agentraft_ray.evaluation._recording import Recording, read_recording
+from agentraft_ray.limits import Limits
+from agentraft_ray.pipeline import Criticality, Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput
+
+__all__ = ["Answer", "NoVerifier", "Sandbox", "SandboxRun", "check_placement"]
+
+Answer = Callable[[str], str | None]
+"""Returns a human's answer to the text of a question, or None to leave the run waiting."""
+
+_MAX_RESUMES = 100
+_MAX_WAIT_S = 120.0  # for an unavailable service, in total
+
+
+class NoVerifier(Verifier):
+    """Passes every output."""
+
+    name = "none"
+    _PASS = VerificationResult.ok(verifier="none")
+
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        """See `Verifier.verify`."""
+        return self._PASS
+
+    def verify_now(self, request: VerifyInput) -> VerificationResult:
+        """See `Verifier.verify_now`."""
+        return self._PASS
+
+    def uses_model(self, criticality: Criticality) -> bool:
+        """See `Verifier.uses_model`."""
+        return False
+
+
+class SandboxRun(NamedTuple):
+    """A run that has finished or waits.
+
+    Attributes:
+        cut: The number of records that were copied from the clean run.
+        spent: The cost of the work that ran live.
+    """
+
+    result: RunResult
+    recording: Recording
+    interceptor: TrialInterceptor
+    cut: int
+    spent: Cost
+
+
+def check_placement(pipeline: Pipeline) -> None:
+    """Raise InvalidConfig if a step needs a worker of its own. A trial runs all steps in one process."""
+    for step in pipeline.block:
+        if step.isolate is not None or step.num_cpus or step.num_gpus or step.resources:
+            raise InvalidConfig(
+                f"the steps of an evaluated pipeline must not set isolate, num_cpus, num_gpus or resources, got step {step.name!r}. "
+                "Evaluate a copy of the pipeline without them."
+            )
+
+
+def _is_outside_trial(_: logging.LogRecord) -> bool:
+    """Filter the warnings that injected faults cause."""
+    interceptor = current_interceptor.get()
+    return not isinstance(interceptor, TrialInterceptor) or (interceptor.injection is None and not interceptor.undeclared)
+
+
+class Sandbox:
+    """Makes the runs of one pipeline. Each run has its own store and breakers, so runs are independent.
+
+    A simulated reviewer repeats the clean run's answers and approves the steps that it approved. Any other wait for a human ends the run.
+
+    Args:
+        answer: Answers the questions that the clean run has not answered.
+    """
+
+    def __init__(self, compiled: CompiledPipeline, answer: Answer | None = None) -> None:
+        self.compiled = dataclasses.replace(compiled, plain=None)
+        self._answer = answer
+        logging.getLogger("agentraft_ray").addFilter(_is_outside_trial)
+
+    @cached_property
+    def _unverified(self) -> CompiledPipeline:
+        """The same plan, so that it continues the same logs."""
+        return dataclasses.replace(
+            self.compiled, pipeline=without_verifiers(self.compiled.pipeline), verifier=NoVerifier(), calibrated=None
+        )
+
+    async def run(self, task: Task, run_id: str, interceptor: TrialInterceptor) -> SandboxRun:
+        """Run a task from its beginning."""
+        async with self._coordinator(interceptor) as coordinator:
+            return await self._finish(coordinator, run_id, task, interceptor, 0, FREE)
+
+    async def resume(self, cut: int, interceptor: TrialInterceptor) -> SandboxRun:
+        """Continue the interceptor's clean run after its first `cut` records."""
+        clean, injection = interceptor.clean, interceptor.injection
+        assert clean is not None
+        async with self._coordinator(interceptor) as coordinator:
+            state = await clean.restore(coordinator.client.logs, cut)
+            if injection is not None and injection.site.kind == "step_output":
+                commit = clean.commit(injection.site.step)
+                interceptor.skipped_cost = commit.cost.less(commit.certificate.cost or FREE).less(
+                    state.booked.get(injection.site.step, FREE)
+                )
+            return await self._finish(coordinator, clean.run_id, None, interceptor, cut, state.cost)
+
+    def _coordinator(self, interceptor: TrialInterceptor) -> Coordinator:
+        store = InMemoryCheckpointStore(limits=Limits())
+        return coordinator_of(self.compiled if interceptor.verifies else self._unverified, store, NoCipher(), owns_store=True)
+
+    async def _finish(
+        self, coordinator: Coordinator, run_id: str, task: Task | None, interceptor: TrialInterceptor, cut: int, copied: Cost
+    ) -> SandboxRun:
+        token, deadline = current_interceptor.set(interceptor), None
+        try:
+            result = await (coordinator.resume(run_id) if task is None else coordinator.run(task, run_id=run_id))
+            for _ in range(_MAX_RESUMES):
+                if result.status != "waiting":
+                    break
+                if not await self._decide(coordinator, run_id, interceptor):
+                    deadline = deadline or time.time() + _MAX_WAIT_S
+                    if is_for_people(result.waits) or result.resume_at is None or result.resume_at > deadline:
+                        break
+                    await asyncio.sleep(result.resume_at - time.time())
+                result = await coordinator.resume(run_id)
+        finally:
+            current_interceptor.reset(token)
+        recording = await read_recording(coordinator.client.logs, run_id, is_simulated=True)
+        return SandboxRun(result, recording, interceptor, cut, result.cost.less(copied).less(interceptor.replayed))
+
+    async def _decide(self, coordinator: Coordinator, run_id: str, interceptor: TrialInterceptor) -> bool:
+        """Make one decision that the run waits for. Return False if there is none that the reviewer makes."""
+        view, clean = await coordinator.client.view(run_id, steps_count=0), interceptor.clean
+        for wait in (*view.waits, *view.child_waits):
+            if wait.about != "question":
+                if _is_routine(wait, interceptor):
+                    await coordinator.approve(wait.run_id, wait.step, by="evaluation")
+                    return True
+                continue
+            answer = None if clean is None else clean.answers.get(wait.question)
+            if answer is None and self._answer is not None:
+                answer = self._answer(wait.question)
+            if answer is not None and (not wait.options or answer in wait.options):
+                await coordinator.answer(wait.run_id, answer, question=wait.digest, by="evaluation")
+                return True
+        return False
+
+
+def _is_routine(wait: WaitView, interceptor: TrialInterceptor) -> bool:
+    """Return True unless a verifier or the fault has caused the request for approval."""
+    if wait.verdict is not None and wait.verdict.kind != "pass":
+        return False
+    clean = interceptor.clean
+    if clean is None or not interceptor.verifies or wait.about == "running" or wait.run_id != clean.run_id:
+        return True
+    return any(isinstance(one.record, OutputProposed) and one.record.certificate and one.step == wait.step for one in clean.entries)

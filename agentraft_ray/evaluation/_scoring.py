@@ -1,0 +1,279 @@
+"""Decides whether a run is correct, and how an injected fault ended."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, NamedTuple
+
+from agentraft_ray._blocking import in_thread, is_async
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    CallRecorded,
+    OutputProposed,
+    RolledBack,
+    abbreviated,
+    is_for_people,
+)
+from agentraft_ray._protocol.trace import status_of
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._runtime.outputs import PastType, task_copy
+from agentraft_ray._runtime.traces import traced_call
+from agentraft_ray._tracebacks import brief
+from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray.errors import CallRejected, InvalidConfig
+from agentraft_ray.evaluation._excerpts import excerpt
+from agentraft_ray.evaluation._recording import BUILT_IN_READS, Entry, Recording, is_same_effect
+from agentraft_ray.evaluation._sandbox import SandboxRun
+from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun, Usage
+from agentraft_ray.taxonomy import Cost
+
+__all__ = ["MAX_REASON_CHARS", "Judge", "Objection", "Scorer", "Stability", "objections", "scorer_parameters", "usage_of"]
+
+Scorer = Callable[..., Any]
+"""A sync or async function that returns True for a correct run; see `evaluate`."""
+
+_PARAMETERS = ("task", "output", "outputs", "effects", "expected")
+MAX_REASON_CHARS = 300
+_NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
+
+
+def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
+    """Return the names of the arguments that a scorer takes. Raises InvalidConfig for an unknown one."""
+    if scorer is None:
+        return ()
+    if not callable(scorer):
+        raise InvalidConfig(f"scorer must be a function, got {type(scorer).__name__}.")
+    parameters = inspect.signature(scorer).parameters.values()
+    if unknown := [one.name for one in parameters if one.name not in _PARAMETERS and one.default is one.empty]:
+        raise InvalidConfig(f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}.")
+    return tuple(one.name for one in parameters if one.name in _PARAMETERS)
+
+
+def usage_of(cost: Cost) -> Usage:
+    """Return a cost as a report shows it. A price that is unknown counts as 0."""
+    return Usage(cost.tokens, float(cost.usd_at_least), cost.seconds)
+
+
+class Objection(NamedTuple):
+    """A `Catch`, and the digest of the output or arguments that it is about."""
+
+    catch: Catch
+    subject: bytes
+
+
+def objections(entries: Collection[Entry]) -> Iterator[Objection]:
+    """Yield the rejections, abstentions, blocks and errors in these records."""
+    for _, step, record in entries:
+        by, reason, subject = "", "", b""
+        if isinstance(record, AttemptRejected | RolledBack):
+            by, reason, subject = record.certificate.verifier, getattr(record, "reasoning", "") or record.hint, record.certificate.output
+        elif isinstance(record, OutputProposed) and record.certificate is not None and not record.certificate.passed:
+            remarks = record.certificate.remarks
+            by, reason, subject = record.certificate.verifier, "" if remarks is None else remarks.reasoning, record.output.digest
+        elif isinstance(record, AttemptFailed):
+            by, reason = "error", record.message
+        elif isinstance(record, CallRecorded) and record.check is not None and record.check.is_blocked and not record.check.is_copy:
+            verdict = record.check.objections[0]
+            by, reason, subject = verdict.rule or "reviewer", verdict.hint, record.arguments
+        elif isinstance(record, CallRecorded) and record.error is not None and record.error.kind == CallRejected.__name__:
+            by, reason, subject = (
+                record.error.message.partition(" rejected ")[0].partition(" could ")[0],
+                record.error.message,
+                record.arguments,
+            )
+        if by:
+            yield Objection(Catch(by, step, abbreviated(reason, MAX_REASON_CHARS)), subject)
+
+
+class Stability(NamedTuple):
+    """Whether the fault-free controls of a task had the same output, and the same effects, as its clean run."""
+
+    output: bool = True
+    effects: bool = True
+
+
+class _Comparison(NamedTuple):
+    """A run against its clean run. `unexpected` lists changed and extra effects, and `missing` the others."""
+
+    has_same_output: bool
+    effects: list[CallRecorded]
+    unexpected: list[CallRecorded]
+    missing: list[CallRecorded]
+
+    @property
+    def wrong_effect(self) -> str:
+        for word, records in (("Changed or extra", self.unexpected), ("Missing", self.missing)):
+            for call in (traced_call(record, 0, is_repeat=False) for record in records):
+                return f"{word} effect: {call.name} {excerpt(dict(call.arguments))}."
+        return ""
+
+
+class Judge:
+    """Compares runs with the clean run of their task.
+
+    Args:
+        independent_reads: The tools whose results no effect changes.
+    """
+
+    def __init__(self, compiled: CompiledPipeline, clean: Recording, scorer: Scorer | None, independent_reads: Collection[str]) -> None:
+        self._compiled = compiled
+        self._clean = clean
+        self._scorer = scorer
+        self._parameters = scorer_parameters(scorer)
+        self._independent = BUILT_IN_READS.union(independent_reads)
+        self._last = compiled.plan.size - 1
+
+    async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
+        """Return the scorer's decision on a run that has succeeded, with its own effects or the given ones."""
+        assert self._scorer is not None
+        plan, records = self._compiled.plan, _standing(run.effects) if effects is None else effects
+        values: dict[str, Callable[[], Any]] = {
+            "task": lambda: task_copy(run.state.task),
+            "output": lambda: self._output(run, self._last),
+            "outputs": lambda: {plan.name(step): self._output(run, step) for step in range(plan.size)},
+            "effects": lambda: tuple(traced_call(record, 0, is_repeat=False) for record in records),
+            "expected": lambda: self._output(self._clean, self._last),
+        }
+        scorer, arguments = self._scorer, {name: values[name]() for name in self._parameters}
+        decision = await (scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments)))
+        if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own
+            raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
+        return bool(decision)
+
+    async def control(self, run: SandboxRun) -> tuple[bool, Stability]:
+        """Return whether a fault-free repetition is correct, and what it has in common with the clean run."""
+        found = self._compare(run)
+        stability = Stability(found.has_same_output, not found.wrong_effect)
+        return run.result.success and not any(await self._flaws(run, found)), stability
+
+    async def trial(self, run: SandboxRun, stability: Stability) -> TrialRun:
+        """Return how the fault of a run ended."""
+        live = [entry for entry in run.recording.entries if entry.position >= run.cut]
+        caught = self._first_catch(run, live)
+        try:
+            outcome, detail = await self._outcome(run, live, caught, stability)
+        except Exception as error:  # noqa: BLE001 - the boundary to the scorer, which may not expect a corrupted output
+            outcome, detail = "inconclusive", f"The scorer raised {brief(error)}."
+        cost = run.result.cost + Cost(seconds=run.interceptor.replayed.seconds)
+        now, before = usage_of(cost), usage_of(self._clean.state.cost)
+        return TrialRun(
+            outcome=outcome,
+            caught=caught,
+            detail=detail,
+            output=excerpt(run.result.output) if run.result.success else "",
+            extra=Usage(now.tokens - before.tokens, now.usd - before.usd, now.seconds - before.seconds),
+            spent=usage_of(run.spent),
+        )
+
+    async def _outcome(self, run: SandboxRun, live: list[Entry], caught: Catch | None, stability: Stability) -> tuple[TrialOutcome, str]:
+        result, found = run.result, self._compare(run)
+        if not run.interceptor.has_struck:
+            return "inconclusive", "The replay took another course and did not reach the fault. Make the step's code deterministic."
+        if read := self._read_after_stub(run, found):
+            return "inconclusive", f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip()
+        if result.status == "waiting" and not is_for_people(result.waits):
+            return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
+        wrong_output, wrong_effect = await self._flaws(run, found)
+        if not wrong_output and not wrong_effect:
+            if not result.success:
+                return "stopped", abbreviated(result.error or "", MAX_REASON_CHARS)
+            return "harmless" if caught is None else "recovered", ""
+        is_proven = bool(wrong_output) and (self._scorer is not None or self._proves_output(run, caught, stability))
+        if is_proven or (wrong_effect and ("effects" in self._parameters or stability.effects or self._ships_changed_effect(run, found))):
+            return "silent", f"{wrong_output} {wrong_effect}".strip()
+        return "inconclusive", f"{wrong_output} {wrong_effect} It can also differ without the fault. {_NEEDS_SCORER}".strip()
+
+    async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
+        """Return why the output is wrong and why the effects are, or "" for each that is not."""
+        scores_effects = "effects" in self._parameters
+        if not run.result.success:  # only its effects have shipped; the scorer sees them with the clean output
+            is_wrong = bool(found.unexpected) and not (scores_effects and await self.accepts(self._clean, found.effects + found.missing))
+            return "", found.wrong_effect if is_wrong else ""
+        if self._scorer is None:
+            return "" if found.has_same_output else "The output differs from that of the clean run.", found.wrong_effect
+        if await self.accepts(run.recording, found.effects):
+            return "", "" if scores_effects else found.wrong_effect
+        return "The scorer rejects the result.", found.wrong_effect
+
+    def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
+        """Return True if only the fault can explain a different output. A retry has a hint, so it may be correct in other words."""
+        injection = run.interceptor.injection
+        assert injection is not None
+        if injection.site.kind == "step_output" and run.recording.output(self._last) == injection.data:
+            return True
+        return stability.output and (caught is None or caught.step != injection.step or caught.by == "runtime")
+
+    def _ships_changed_effect(self, run: SandboxRun, found: _Comparison) -> bool:
+        injection = run.interceptor.injection
+        assert injection is not None
+        changed = injection.after if injection.site.kind == "effect_arguments" else None
+        return any(traced_call(record, 0, is_repeat=False).arguments == changed for record in found.unexpected)
+
+    def _compare(self, run: SandboxRun) -> _Comparison:
+        effects = [one for one in self._clean.effects if one[0] < run.cut] + [one for one in run.recording.effects if one[0] >= run.cut]
+        records, missing, unexpected = _standing(effects), _standing(self._clean.effects), []
+        for record in records:
+            index = next((index for index, one in enumerate(missing) if self._is_same(one, record)), None)
+            if index is None:
+                unexpected.append(record)
+            else:
+                del missing[index]
+        has_same_output = run.result.success and _is_equal(run.recording.output(self._last), self._clean.output(self._last))
+        return _Comparison(has_same_output, records, unexpected, missing)
+
+    def _is_same(self, recorded: CallRecorded, effect: CallRecorded) -> bool:
+        assert effect.details is not None
+        is_redacted = self._compiled.plan.policies.redacts
+        return is_same_effect(recorded, effect.details.name, effect.arguments, effect.details.arguments, is_redacted=is_redacted)
+
+    def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> str:
+        """Describe the first live read that would have seen an effect which has not happened, or return ""."""
+        stubbed = found.effects if self._clean.is_simulated else found.unexpected
+        copied = (record for position, record in self._clean.effects if position < run.cut)
+        write = next((record for record in copied if record in stubbed), None)
+        injection = run.interceptor.injection
+        replaced = injection.site.call if injection is not None and injection.site.kind == "tool_result" else None
+        for position, _, record in run.recording.entries:
+            if position < run.cut or not isinstance(record, CallRecorded) or record.details is None:
+                continue
+            if replaced is not None and record.path == replaced.path:
+                replaced = None
+            elif write is None:
+                write = record if record in stubbed else None
+            elif record.details.kind == "tool" and not record.is_generated and record.details.name not in self._independent:
+                return f"The tool {record.details.name} ran after the effect {write.public_name}, which has not really happened."
+        return ""
+
+    def _first_catch(self, run: SandboxRun, live: list[Entry]) -> Catch | None:
+        injection = run.interceptor.injection
+        assert injection is not None
+        if injection.site.kind == "infrastructure":
+            return Catch("runtime", injection.step)
+        usual = {(one.catch.by, one.catch.step, one.subject) for one in objections(self._clean.entries) if one.subject}
+        for catch, subject in objections(live):
+            if (catch.by, catch.step, subject) not in usual:
+                return catch
+        if run.result.success:
+            return None
+        waits = run.result.waits
+        step = next((step.name for step in run.result.steps if step.status != "committed"), injection.step)
+        return Catch(
+            "reviewer" if waits else "error", step, abbreviated(waits[0].detail if waits else run.result.error or "", MAX_REASON_CHARS)
+        )
+
+    def _output(self, run: Recording, step: int) -> Any:
+        return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(run.output(step))
+
+
+def _standing(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:
+    return [record for _, record in effects if status_of(record) != "failed"]
+
+
+def _is_equal(one: bytes, other: bytes) -> bool:
+    """Compare encoded values. The order of the keys of a dict does not matter."""
+    try:
+        return one == other or bool(decode_output(one) == decode_output(other))
+    except ValueError:  # an array has no truth value
+        return False

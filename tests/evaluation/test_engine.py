@@ -1,0 +1,415 @@
+"""`evaluate`: outcomes, replay, safety, stored runs, budgets and resuming."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import threading
+from collections import Counter
+from dataclasses import dataclass, replace
+from itertools import count
+from typing import Any
+
+import pytest
+
+from agentraft_ray import (
+    AgentRaftError,
+    Budget,
+    ErrorType,
+    Guard,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    SyncStepContext,
+    Task,
+    VerificationResult,
+    VerifyInput,
+    Vote,
+    wrap,
+)
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import NOT_APPLICABLE, EvaluationReport, Fault, Trial, evaluate
+from agentraft_ray.verifier import CallableVerifier, MockVerifier
+
+
+def _plus_one(value: Any, _: object) -> Any:
+    if isinstance(value, dict) and "amount" in value:
+        return {**value, "amount": value["amount"] + 1}
+    return value + 1 if type(value) is int else NOT_APPLICABLE
+
+
+OUTPUT = Fault("wrong_output", _plus_one)
+RESULT = Fault("wrong_result", _plus_one, sites=("tool_result",))
+ARGUMENTS = Fault("wrong_arguments", _plus_one, sites=("effect_arguments",))
+TASKS = [Task("Refund the order", {"order": order}, f"t{order}") for order in (1, 2)]
+
+
+class Shop:
+    """A pipeline that looks an order up, refunds it and reports the amount. `calls` counts what has really run."""
+
+    def __init__(self, *, has_rule: bool = False, checks_reply: bool = False) -> None:
+        self.calls = calls = Counter[str]()
+
+        async def lookup(order: int) -> int:
+            calls["lookup"] += 1
+            return order * 10
+
+        async def refund(order: int, amount: int) -> str:
+            calls["refund"] += 1
+            return f"receipt {order}"
+
+        guard = Guard(effects=[refund])
+        if has_rule:
+            guard.before(refund, lambda order, amount: amount == order * 10, name="is_total")
+
+        async def find(ctx: StepContext) -> int:
+            calls["find"] += 1
+            ctx.spend(tokens=100)
+            return await ctx.call(lookup, ctx.task.inputs["order"], name="lookup")
+
+        async def pay(ctx: StepContext) -> str:
+            return await ctx.once("refund", refund, ctx.task.inputs["order"], ctx.outputs["find"], guard=guard)
+
+        async def reply(ctx: StepContext) -> int:
+            calls["reply"] += 1
+            ctx.spend(tokens=10)
+            return ctx.task.inputs["order"] * 10
+
+        check = CallableVerifier(lambda request: request.output == request.task.inputs["order"] * 10, name="total")
+        self.pipeline = Pipeline([find, pay, Step("reply", reply, verifier=check if checks_reply else None)], "shop")
+
+    async def evaluate(self, tasks: list[Task] = TASKS[:1], **options: Any) -> EvaluationReport:
+        return await evaluate(self.pipeline, tasks, **{"verifier": MockVerifier(), "read_only": ["lookup"], **options})
+
+
+async def trials_of(steps: list[Any], faults: list[Any], **options: Any) -> tuple[Trial, ...]:
+    report = await evaluate(Pipeline(steps), TASKS[:1], faults=faults, **{"verifier": MockVerifier(), "confirm": True, **options})
+    assert not report.evaluation.clean_runs[0].skipped
+    return report.evaluation.trials
+
+
+def outcomes(trial: Trial) -> tuple[str, str | None, str | None]:
+    caught = trial.verified.caught
+    return trial.verified.outcome, caught and caught.by, trial.unverified and trial.unverified.outcome
+
+
+def by_step(report: EvaluationReport) -> dict[str, Any]:
+    return {trial.step: outcomes(trial) for trial in report.evaluation.trials}
+
+
+async def ten(_: StepContext) -> int:
+    return 10
+
+
+# --- outcomes ---------------------------------------------------------------------------------------------------------------------
+
+
+async def test_unchecked_faults_are_silent() -> None:
+    report = await Shop().evaluate(faults=[OUTPUT])
+    assert by_step(report) == {"find": ("silent", None, "silent"), "reply": ("silent", None, "silent")}
+    find = report.evaluation.trials[0]
+    assert (find.id, find.before, find.after) == ("t1/find/wrong_output/0", "10", "11")
+    assert '"amount": 11' in find.verified.detail
+
+
+async def test_verifier_recovers_and_guard_stops() -> None:
+    report = await Shop(has_rule=True, checks_reply=True).evaluate(faults=[OUTPUT])
+    assert by_step(report) == {"find": ("stopped", "is_total", "silent"), "reply": ("recovered", "step:total", "silent")}
+
+
+async def test_fault_that_changes_nothing_downstream_is_harmless() -> None:
+    [trial] = await trials_of([ten, Step("last", lambda ctx: "done")], [OUTPUT])
+    assert outcomes(trial) == ("harmless", None, "harmless")
+
+
+async def test_work_before_the_fault_is_replayed_for_free() -> None:
+    shop = Shop(checks_reply=True)
+    [trial] = (await shop.evaluate(faults=[OUTPUT], steps=["reply"], controls=0)).evaluation.trials
+    assert shop.calls == {"find": 1, "lookup": 1, "reply": 2}
+    assert trial.unverified is not None
+    assert (trial.verified.extra.tokens, trial.verified.spent.tokens) == (10, 10)
+    assert (trial.unverified.extra.tokens, trial.unverified.spent.tokens) == (0, 0)
+
+
+async def test_tool_result_is_changed_without_calling_the_tool() -> None:
+    shop = Shop()
+    [trial] = (await shop.evaluate(faults=[RESULT], controls=0)).evaluation.trials
+    assert (trial.call, outcomes(trial), shop.calls["lookup"]) == ("lookup", ("silent", None, "silent"), 1)
+
+
+@pytest.mark.parametrize(("has_rule", "expected"), [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))])
+async def test_wrong_arguments_reach_the_guard(has_rule: bool, expected: Any) -> None:
+    assert by_step(await Shop(has_rule=has_rule).evaluate(faults=[ARGUMENTS])) == {"pay": expected}
+
+
+async def test_disruptions_take_the_real_recovery_paths() -> None:
+    shop = Shop()
+    report = await shop.evaluate(faults=["tool_error", "rate_limit", "outage", "killed_worker"], steps=["find", "pay"])
+    found = {(trial.call, trial.fault): outcomes(trial)[:2] for trial in report.evaluation.trials}
+    assert found.pop(("lookup", "tool_error")) == ("recovered", "error")
+    assert found.pop(("refund", "killed_worker")) == ("stopped", "runtime")  # only a human knows whether it happened
+    assert list(found.values()) == [("recovered", "runtime")] * 5
+    assert not shop.calls["refund"]
+
+
+@dataclass
+class Total:
+    amount: int
+
+
+async def total() -> Total:
+    return Total(10)
+
+
+async def test_faults_receive_typed_values() -> None:
+    async def read(ctx: StepContext) -> Total:
+        return await ctx.call(total)
+
+    def change(value: Any, context: Any) -> Any:
+        return replace(value, amount=11) if isinstance(value, Total) else _plus_one(value, context)
+
+    steps = [read, Step("amount", lambda ctx: str(ctx.outputs["read"].amount))]
+    trials = await trials_of(steps, [Fault("wrong", change, sites=("step_output", "tool_result"))])
+    assert [(trial.site, trial.verified.output) for trial in trials] == [("tool_result", "11"), ("step_output", "11")]
+
+
+async def test_blamed_step_is_rolled_back() -> None:
+    def check(request: VerifyInput) -> VerificationResult:
+        if request.output == 10 or (request.step.name == "ten" and not request.is_suspect):
+            return VerificationResult.ok()
+        return replace(VerificationResult.fail(ErrorType.CONTRADICTION), blame=None if request.is_suspect else "ten")
+
+    steps = [ten, Step("copy", lambda ctx: ctx.outputs["ten"])]
+    trials = await trials_of(steps, [OUTPUT], verifier=CallableVerifier(check, name="check"))
+    assert [outcomes(trial) for trial in trials] == [("recovered", "check", "silent")] * 2
+
+
+async def test_votes_branches_blobs_and_run_budgets() -> None:
+    steps = [
+        Step("vote", ten, vote=Vote(margin=2)),
+        Step("large", lambda ctx: "x" * 100_000, after=()),
+        Step("sum", lambda ctx: ctx.outputs["vote"] + len(ctx.outputs["large"]), after=("vote", "large")),
+    ]
+    trials = await trials_of(steps, [OUTPUT], run_budget=Budget(attempts=6))
+    assert [trial.verified.output for trial in trials] == ["100011", "100011"]
+
+
+async def test_false_alarms_are_counted_on_the_clean_run() -> None:
+    verifier = MockVerifier({"draft": [ErrorType.INCOMPLETE, ErrorType.NONE]})
+    report = await evaluate(Pipeline([Step("draft", lambda ctx: ctx.attempt)]), TASKS[:1], faults=[], verifier=verifier)
+    [clean] = report.evaluation.clean_runs
+    assert (clean.verdicts, [alarm.step for alarm in clean.alarms]) == (2, ["draft"])
+
+
+# --- scorers, controls and humans -------------------------------------------------------------------------------------------------
+
+
+async def test_nondeterminism_needs_a_scorer() -> None:
+    numbers = count()
+    pipeline = Pipeline([ten, Step("reply", lambda ctx: f"{ctx.outputs['ten']} #{next(numbers)}")])
+    report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier())
+    assert by_step(report) == {"ten": ("inconclusive", None, "inconclusive")}
+    assert "Pass a scorer" in report.evaluation.warnings[0]
+    report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier(), scorer=lambda output: output.startswith("10"))
+    assert by_step(report) == {"ten": ("silent", None, "silent")}
+
+
+async def test_only_a_scorer_that_sees_effects_can_accept_them() -> None:
+    assert by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0] == "silent"
+    report = await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda effects: effects[0].arguments["amount"] < 20)
+    assert by_step(report)["pay"][0] == "harmless"
+
+
+async def test_wrong_clean_run_is_skipped() -> None:
+    report = await Shop().evaluate(TASKS, faults=[OUTPUT], scorer=lambda task: task.id == "t2", unprotected=True)
+    assert [(one.is_correct, one.unprotected) for one in report.evaluation.clean_runs] == [(False, "wrong"), (True, "right")]
+    assert {trial.task_id for trial in report.evaluation.trials} == {"t2"}
+
+
+async def test_answers_are_repeated_only_for_the_same_question() -> None:
+    async def ask(ctx: StepContext) -> int:
+        return int(await ctx.ask(f"Is it {ctx.outputs['ten']}?"))
+
+    answers = iter(["10"])
+    trials = await trials_of([ten, ask], [OUTPUT], answer=lambda question: next(answers, None))
+    assert {trial.step: outcomes(trial)[:2] for trial in trials} == {"ten": ("stopped", "reviewer"), "ask": ("silent", None)}
+
+
+@pytest.mark.parametrize(("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")])
+async def test_only_routine_approvals_are_granted(needs_approval: Any, outcome: str) -> None:
+    [trial] = await trials_of([Step("ten", ten, needs_approval=needs_approval)], [OUTPUT])
+    assert trial.verified.outcome == outcome
+
+
+# --- safety -----------------------------------------------------------------------------------------------------------------------
+
+
+async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
+    ran: list[int] = []
+
+    def send(amount: int) -> None:
+        ran.append(amount)
+
+    child = Pipeline([Step("send", lambda ctx: ctx.once("child", send, ctx.task.inputs["amount"]) or "sent")], "child")
+
+    def act(ctx: SyncStepContext) -> str:
+        amount = ctx.outputs["ten"]
+        ctx.call(lambda: ctx.once("nested", send, amount), name="tool")
+        for work in (lambda: ctx.once("thread", send, amount), lambda: ctx.run(child, Task("Send", {"amount": amount}))):
+            thread = threading.Thread(target=work)  # it does not inherit the context
+            thread.start()
+            thread.join()
+        return "done"
+
+    trials = await trials_of([ten, act], [OUTPUT, ARGUMENTS], independent_reads=["tool"])
+    assert ran == []
+    assert [trial.verified.outcome for trial in trials] == ["silent"] * 3
+
+
+async def test_wrong_effect_of_a_child_run_is_silent() -> None:
+    child = Pipeline([Step("send", lambda ctx: ctx.once("send", str, ctx.task.inputs["amount"]) and "sent")], "child")
+    steps = [ten, Step("act", lambda ctx: ctx.run(child, Task("Send", {"amount": ctx.outputs["ten"]}))), Step("end", ten)]
+    trials = await trials_of(steps, [OUTPUT], scorer=lambda output: True)
+    assert {trial.step: trial.verified.outcome for trial in trials} == {"ten": "silent", "end": "harmless"}
+
+
+async def test_visible_undeclared_tool_is_listed_before_anything_runs() -> None:
+    shop = Shop()
+    with pytest.raises(InvalidConfig, match="declared as effects or as read-only, got lookup"):
+        await shop.evaluate(read_only=[])
+    assert not shop.calls
+
+
+async def test_tool_that_only_a_fault_reaches_waits_for_confirmation() -> None:
+    ran: list[str] = []
+    tools = {"alert": lambda: ran.append("alert")}
+
+    async def act(ctx: StepContext) -> str:
+        for name in tools if ctx.outputs["ten"] != 10 else ():
+            try:
+                await ctx.call(tools[name], name=name)
+            except Exception:
+                pass
+        return "done"
+
+    with pytest.raises(InvalidConfig, match="got alert"):
+        await trials_of([ten, act], [OUTPUT], confirm=False)
+    assert ran == []
+    [trial] = await trials_of([ten, act], [OUTPUT], confirm=lambda names: ran.extend(f"{name}?" for name in names) is None)
+    assert (ran, trial.verified.outcome) == (["alert?", "alert", "alert"], "harmless")
+
+
+async def test_read_after_stubbed_write_is_inconclusive() -> None:
+    async def act(ctx: StepContext) -> str:
+        receipt = await ctx.once("pay", lambda amount: {}, ctx.outputs["ten"])
+        await ctx.call(total)
+        return receipt["id"]
+
+    stubs = {"pay": lambda amount: {"id": f"r{amount}"}}
+    [trial] = await trials_of([ten, act], [OUTPUT], stubs=stubs)
+    assert (trial.verified.outcome, trial.verified.output) == ("inconclusive", "r11")
+    [trial] = await trials_of([ten, act], [OUTPUT], stubs=stubs, independent_reads=[total])
+    assert trial.verified.outcome == "silent"
+
+
+# --- stored runs ------------------------------------------------------------------------------------------------------------------
+
+
+async def test_stored_runs_are_only_read_and_survive_a_change_of_verifiers() -> None:
+    store, shop = InMemoryCheckpointStore(), Shop(checks_reply=True)
+    async with wrap(Shop().pipeline, store=store, verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        await coordinator.run(Task("Refund the order", {}, "failed"))
+    before = copy.deepcopy(store.table.runs)
+    report = await shop.evaluate([], runs=["t1", "failed"], store=store, faults=[OUTPUT])
+    assert by_step(report) == {"find": ("silent", None, "silent"), "reply": ("recovered", "step:total", "silent")}
+    assert [(one.task_id, bool(one.skipped), one.controls_differing) for one in report.evaluation.clean_runs] == [
+        ("failed", True, 0),
+        ("t1", False, 0),
+    ]
+    assert {run_id: store.table.runs[run_id] for run_id in before} == before
+    assert not shop.calls["refund"]
+
+
+async def test_detection_runs_no_step_and_no_tool() -> None:
+    shop = Shop(has_rule=True, checks_reply=True)
+    async with wrap(shop.pipeline, store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        shop.calls.clear()
+        report = await shop.evaluate(
+            [], runs=["t1"], source=coordinator.client, mode="detect", faults=[OUTPUT, RESULT, ARGUMENTS, "outage"]
+        )
+    assert by_step(report) == {
+        "find": ("missed", None, None),
+        "pay": ("detected", "is_total", None),
+        "reply": ("detected", "step:total", None),
+    }
+    assert not shop.calls
+
+
+async def test_stored_output_that_a_new_verifier_rejects_is_an_alarm() -> None:
+    async with wrap(Pipeline([ten]), store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        strict = CallableVerifier(lambda request: False, name="strict")
+        report = await evaluate(Pipeline([ten]), runs=["t1"], source=coordinator.client, verifier=strict, mode="detect")
+        other = await evaluate(Pipeline([Step("other", ten)]), runs=["t1"], source=coordinator.client, verifier=strict)
+    assert ([alarm.by for alarm in report.evaluation.clean_runs[0].alarms], report.evaluation.trials) == (["strict"], ())
+    assert "other steps" in other.evaluation.clean_runs[0].skipped
+
+
+# --- seeds, budgets and resuming --------------------------------------------------------------------------------------------------
+
+
+async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
+    faults = [Fault("random", lambda value, context: context.random.randrange(10**9) + sum(context.others))]
+    first, again, other = [await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=seed) for seed in (1, 1, 2)]
+    after = [[trial.after for trial in report.evaluation.trials] for report in (first, again, other)]
+    assert after[0] == after[1] != after[2]
+    wanted = first.evaluation.trials[1]
+    [trial] = (await Shop().evaluate(TASKS, faults=faults, steps=["reply"], seed=1, trial=wanted.id)).evaluation.trials
+    assert (trial.id, trial.after) == (wanted.id, wanted.after)
+
+
+async def test_budget_stops_and_the_same_name_resumes() -> None:
+    shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
+    options = {"faults": [OUTPUT], "steps": ["reply"], "repeats": 24, "controls": 0, "name": "nightly", "store": store}
+    part = (await shop.evaluate(budget=Budget(tokens=200), **options)).evaluation
+    assert (len(part.trials), "tokens=200" in part.incomplete) == (16, True)
+    whole = (await shop.evaluate(**options)).evaluation
+    assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 25)
+
+
+async def test_interrupted_evaluation_resumes() -> None:
+    shop, options = Shop(), {"faults": [OUTPUT], "controls": 0, "name": "nightly", "store": InMemoryCheckpointStore()}
+    work: Any = asyncio.create_task(shop.evaluate(TASKS, on_progress=lambda *_: work.cancel(), **options))
+    with pytest.raises(asyncio.CancelledError):
+        await work
+    assert len((await shop.evaluate(TASKS, **options)).evaluation.trials) == 4
+    assert shop.calls["find"] == 2
+
+
+async def test_failed_job_raises_and_is_retried_on_resume() -> None:
+    results = iter([None])
+    options = {"faults": [], "scorer": lambda output: next(results, True), "name": "nightly", "store": InMemoryCheckpointStore()}
+    with pytest.raises(AgentRaftError, match="a scorer must return True or False, got None"):
+        await Shop().evaluate(**options)
+    assert (await Shop().evaluate(**options)).evaluation.clean_runs[0].is_correct
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"faults": ["typo"]}, "a fault must be a Fault or one of"),
+        ({"steps": ["typo"]}, "steps must be steps of pipeline 'shop'"),
+        ({"read_only": "lookup"}, "read_only must be a collection"),
+        ({"scorer": lambda answer: True}, "the parameters of a scorer"),
+        ({"tasks": TASKS[:1] * 2}, "must be unique"),
+        ({"tasks": []}, "must have tasks or stored runs"),
+        ({"trial": "t1/find/typo/0"}, "trial must be a trial of this evaluation"),
+    ],
+)
+async def test_invalid_arguments(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        await Shop().evaluate(**options)
