@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
@@ -205,7 +206,12 @@ def wrap(
     if cluster is not None:
         _refuse_on_cluster(store=store, durability=durability, encryption_key=encryption_key, breaker=given.breaker)
         _reject_deployment_limits(limits)
-        return cluster.coordinator(pipeline, given.verifier if verifier is None else verifier, settings, hook)
+        on_cluster = partial(
+            cluster.coordinator, verifier=given.verifier if verifier is None else verifier, settings=settings, on_event=hook
+        )
+        coordinator = on_cluster(pipeline)
+        coordinator.rewrap = on_cluster
+        return coordinator
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
     compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
     _tell_missing(compiled.own_verifiers)
@@ -213,12 +219,23 @@ def wrap(
     limits = _limits_with_store(limits, store) if isinstance(store, RunStore) else _with_retention(limits)
     run_store, mirror = _open_store(store, durability, limits)
     owns_store = not isinstance(store, RunStore)
-    recorder = None
-    if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
-        recorder = DefinitionRecorder(pipeline, given.verifier if verifier is None else verifier, settings, compiled.plan)
-    return coordinator_of(
-        compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, lease_ttl_s=limits.lease_ttl_s, recorder=recorder
-    )
+
+    def host(reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool) -> Coordinator:
+        recorder = None
+        if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
+            recorder = DefinitionRecorder(reference, given.verifier if verifier is None else verifier, settings, compiled.plan)
+        return coordinator_of(
+            compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, lease_ttl_s=limits.lease_ttl_s, recorder=recorder
+        )
+
+    def rewrap(other: Pipeline | str) -> Coordinator:
+        found = import_object(other) if isinstance(other, str) else other
+        _check_kinds(found, None, None, None)
+        return host(other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False)
+
+    coordinator = host(pipeline, compiled, owns_store=owns_store)
+    coordinator.rewrap = rewrap
+    return coordinator
 
 
 def coordinator_of(

@@ -16,6 +16,7 @@ __all__ = [
     "ActionBlocked",
     "AgentRaftError",
     "ApprovalDenied",
+    "BatchNotFound",
     "BudgetExhausted",
     "CallFailed",
     "CallRejected",
@@ -96,6 +97,12 @@ class FingerprintMismatch(AgentRaftError):
 
 class RunNotFound(AgentRaftError, KeyError):
     """No run with this id in the store. Fields: run_id."""
+
+    __str__ = Exception.__str__
+
+
+class BatchNotFound(AgentRaftError, KeyError):
+    """The store has no batch of this name. Fields: batch."""
 
     __str__ = Exception.__str__
 

@@ -14,6 +14,7 @@ _GROUNDING = ("babel", "pint", "simplemma", "text_to_num")
 
 EXTRAS: dict[str, tuple[str, ...]] = {
     "cluster": ("ray", "uvloop", "cryptography"),
+    "batch": ("boto3", "pandas", "pyarrow"),
     "archive": ("boto3", "pyarrow"),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),

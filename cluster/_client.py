@@ -28,6 +28,7 @@ from agentraft_ray._runtime.observers import EventHook, EventSequencer
 from agentraft_ray._runtime.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray._runtime.run_log import RunLogs, task_record
 from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
@@ -50,7 +51,6 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
-from agentraft_ray.client._batch import OnWaiting
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
@@ -424,7 +424,8 @@ class Subscriber:
 
 def _note_wait(parked: asyncio.Future[Outcome], on_waiting: OnWaiting | None, outcome: Outcome) -> None:
     if on_waiting is not None:
-        on_waiting(partial(_note_wait, parked, None, outcome) if needs_people(outcome.waits, outcome.resume_at) else None)
+        stop = partial(_note_wait, parked, None, outcome) if needs_people(outcome.waits, outcome.resume_at) else None
+        on_waiting(RunWait(tuple(outcome.waits), outcome.resume_at, stop))
     elif not parked.done():
         parked.set_result(outcome)
 

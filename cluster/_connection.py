@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
-from agentraft_ray.client._batch import OnWaiting
+from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
@@ -100,9 +100,11 @@ class ClusterConnection:
                     raise
                 return error_result(run_id, error, compiled.plan.size, time.perf_counter())
 
-    def _report_wait(self, loop: asyncio.AbstractEventLoop, on_waiting: OnWaiting, stop: Callable[[], None] | None) -> None:
+    def _report_wait(self, loop: asyncio.AbstractEventLoop, on_waiting: OnWaiting, wait: RunWait) -> None:
+        if wait.stop is not None:
+            wait = wait._replace(stop=partial(self._call_if_open, wait.stop))
         with suppress(RuntimeError):  # the caller's loop is closed
-            loop.call_soon_threadsafe(on_waiting, None if stop is None else partial(self._call_if_open, stop))
+            loop.call_soon_threadsafe(on_waiting, wait)
 
     def _call_if_open(self, function: Callable[[], None]) -> None:
         with suppress(StoreUnavailable):
@@ -160,7 +162,7 @@ class ClusterConnection:
     async def changed(self, run_id: str, *, created: bool = False) -> None:
         """See `ManagerConnection.changed`. The owner of the run is notified through its queue."""
 
-    def block_on(self, work: Coroutine[Any, Any, T]) -> T:
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """See `ManagerConnection.block_on`."""
         return self.cluster.background.run(work)
 

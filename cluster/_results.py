@@ -1,4 +1,4 @@
-"""The results of `Cluster.map`: a batch of runs with progress reports, for sync and async loops."""
+"""The results of `Cluster.map`: a window of runs with progress reports, for sync and async loops."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, It
 
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray.client._coordinator import Coordinator, batch_of
+from agentraft_ray.client._coordinator import Coordinator, window_of
 from agentraft_ray.cluster._client import CLOSED, ClusterClient
 from agentraft_ray.cluster._progress import Progress, ProgressLine, Tally
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
@@ -37,7 +37,7 @@ class Results:
     ) -> None:
         self._cluster = cluster
         self._tasks = tasks
-        self._batch = batch_of(coordinator, max_concurrency, self._report_progress)
+        self._window = window_of(coordinator, max_concurrency, self._report_progress)
         self._tally = Tally(len(tasks) if isinstance(tasks, Sized) else None)
         self._report = ProgressLine() if progress is True else progress or None
         self._reported_at = 0.0
@@ -45,7 +45,7 @@ class Results:
     def __iter__(self) -> Iterator[RunResult]:
         if not isinstance(self._tasks, Iterable):
             raise InvalidConfig("these tasks come from an async iterable; write `async for result in cluster.map(...)`")
-        results = self._batch.blocking_results(map(self._checked, self._tasks), self._cluster.background)
+        results = self._window.blocking_results(map(self._checked, self._tasks), self._cluster.background)
         with waits_for_run(), contextlib.closing(results):
             yield from map(self._counted, results)
         self._report_progress(is_last=True)
@@ -53,7 +53,7 @@ class Results:
     async def __aiter__(self) -> AsyncIterator[RunResult]:
         tasks = self._tasks
         checked = (self._checked(task) async for task in tasks) if isinstance(tasks, AsyncIterable) else map(self._checked, tasks)
-        async with contextlib.aclosing(self._batch.results(checked)) as results:
+        async with contextlib.aclosing(self._window.results(checked)) as results:
             async for result in results:
                 yield self._counted(result)
         self._report_progress(is_last=True)
@@ -73,7 +73,7 @@ class Results:
         if self._report is None or not (is_last or time.monotonic() - self._reported_at >= _REPORT_S):
             return
         self._reported_at = time.monotonic()
-        progress = self._tally.progress(self._batch.running, self._batch.waiting)
+        progress = self._tally.progress(self._window.running, self._window.waiting)
         if is_last and isinstance(self._report, ProgressLine):
             self._report.end(progress)
         else:

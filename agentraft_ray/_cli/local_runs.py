@@ -14,9 +14,8 @@ from typing import NamedTuple, Self
 from agentraft_ray._api import coordinator_of
 from agentraft_ray._identity import check_run_id
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray.client._batch import Batch, OnWaiting
+from agentraft_ray._runtime.window import OnWaiting, Window, undecided
 from agentraft_ray.client._coordinator import Coordinator, follow_item
-from agentraft_ray.client._subscriptions import undecided
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster._progress import ProgressLine, Tally
 from agentraft_ray.cluster._settings import ClusterSettings
@@ -99,13 +98,13 @@ class LocalDriver:
 
         def show() -> None:
             if line is not None:
-                line(tally.progress(batch.running, batch.waiting))
+                line(tally.progress(window.running, window.waiting))
 
         async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
             return await follow_item(await self._coordinator_for(what, pipeline, verifier), what, on_waiting)
 
-        batch = Batch(follow, lambda run_ids: undecided(self._store, run_ids), max_concurrency, show)
-        async for result in batch.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted)):
+        window = Window(follow, lambda run_ids: undecided(self._store, run_ids), max_concurrency, show)
+        async for result in window.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted)):
             results.append(result)
             if not result.is_parked:
                 tally.note(result)

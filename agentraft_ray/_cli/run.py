@@ -259,7 +259,7 @@ async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
 
 def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None) -> tuple[list[RunResult], bool]:
     from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
-    from agentraft_ray.client._batch import refused  # noqa: PLC0415
+    from agentraft_ray._runtime.window import refused  # noqa: PLC0415
 
     find_here(work.place, work.place.name)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray, only where it is asked for

@@ -39,7 +39,7 @@ from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflic
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
-__all__ = ["fork"]
+__all__ = ["first_step_to_run", "fork"]
 
 NOTHING = CostBooked(FREE, 0.0)
 """The placeholder in a fork for an omitted record of its origin."""
@@ -182,6 +182,15 @@ def _accused_in(record: Record) -> Iterator[int]:
 def _nature(plan: Plan, step: int) -> tuple[Any, ...]:
     """What a step is, but for its code. The pipeline's verifier is not part of it: its verdicts stay valid, and name their verifier."""
     return tuple(map(plan.name, plan.parents(step))), plan.goal(step), plan.judged_by(step, ""), plan.step(step).version
+
+
+def first_step_to_run(origin: RunState, plan: Plan) -> str:
+    """Return the first step of `plan` that `origin` has not committed unchanged, or "" if there is none."""
+    for step in range(plan.size):
+        before = origin.plan.index_of(plan.name(step))
+        if before is None or not origin.is_committed(before) or _nature(plan, step) != _nature(origin.plan, before):
+            return plan.name(step)
+    return ""
 
 
 _COPY_RECORDS_MAX = 500

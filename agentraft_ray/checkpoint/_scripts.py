@@ -67,6 +67,7 @@ class Op:
     DELETE = b"\x04"
     META = b"\x05"
     PUT = b"\x06"
+    SWAP = b"\x07"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
@@ -202,6 +203,7 @@ return 1
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
 #   DELETE, META  nothing
 #   PUT    name, data
+#   SWAP   expected version, new version, list of field, value ...; its one key is the table, whose field '' is the version
 # KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
 # or that of the documents for PUT. Then those of the index.
 # Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
@@ -470,7 +472,19 @@ local function put()
   return 1
 end
 
-local ops, answers = {append, admit, push, delete, meta, put}, {}
+local function swap()
+  local at, expected, version, values = take_keys(1), take(), take(), take_list()
+  local found = try('HGET', KEYS[at], '') or ''
+  if type(found) == 'table' then return failed(found.err, KEYS[at]) end
+  if found ~= expected then return found == version and 1 or 0 end
+  for from = 1, #values, 200 do
+    call('HSET', KEYS[at], unpack(values, from, math.min(from + 199, #values)))
+  end
+  call('HSET', KEYS[at], '', version)
+  return 1
+end
+
+local ops, answers = {append, admit, push, delete, meta, put, swap}, {}
 for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()
@@ -585,6 +599,10 @@ class Keys:
         """Checkpoints of a task that were saved by hand."""
         return f"{self.prefix}:{{{task_id}}}:saved"
 
+    def table(self, name: str) -> str:
+        """The hash that holds a table."""
+        return f"{self.prefix}:{{{name}}}:table"
+
     def barrier(self, run_id: str) -> str:
         """An empty write that marks a place in the replication stream; it expires after a second."""
         return f"{self.prefix}:{{{run_id}}}:barrier"
@@ -605,7 +623,7 @@ class Keys:
         inside, _, suffix = rest.partition("}")
         if head in {f"{self.prefix}:lease", f"{self.prefix}:queue"}:
             return bool(inside) and not suffix
-        return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "barrier"}
+        return head == self.prefix and bool(inside) and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
 
 
 _NOT_DONE = {kind.value.encode(): kind for kind in AnswerKind}

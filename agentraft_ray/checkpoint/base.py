@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from enum import Enum
 from operator import attrgetter
@@ -436,6 +436,26 @@ class RunStore(ABC):
     @abstractmethod
     async def documents(self) -> dict[str, bytes]:
         """All documents by their names. Raises ForeignKey."""
+
+    @abstractmethod
+    async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
+        """Return the version of a table and the values of some fields, as of one moment.
+
+        A table is a map that never expires, such as the rows of a batch. Its name has the form of
+        a run id, and its field names are not empty. The version of a missing table is b"".
+        """
+
+    @abstractmethod
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+        """Set the version and some fields of a table atomically, if its version is `expected`.
+
+        Returns:
+            True if the table now durably has `version`, which must be new and not empty.
+        """
+
+    @abstractmethod
+    async def delete_table(self, name: str) -> None:
+        """Delete a table if it exists."""
 
 
 async def _each(calls: Iterable[Awaitable[T]]) -> list[T | StoreError]:

@@ -8,7 +8,7 @@ import itertools
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -372,6 +372,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         self._turn = threading.RLock()  # event loops in several threads may share the store
         self._readers: dict[asyncio.Future[None], str] = {}  # the calls of `read_queue` that wait, with their owners
         self._saved: dict[str, list[tuple[int, bytes]]] = {}
+        self._tables: dict[str, dict[str, bytes]] = {}  # the field "" holds the version
 
     async def open(self) -> None:
         """Nothing to connect to."""
@@ -559,6 +560,25 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def _documents(self) -> dict[str, bytes]:
         with self._turn:
             return dict(self.table.documents)
+
+    async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
+        """See `RunStore.read_table`."""
+        with self._turn:
+            table = self._tables.get(check_run_id(name), {})
+            return table.get("", b""), [table.get(field) for field in fields]
+
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+        """See `RunStore.write_table`."""
+        with self._turn:
+            found = self._tables.get(check_run_id(name), {}).get("", b"")
+            if found == expected:
+                self._tables.setdefault(name, {}).update({**values, "": version})
+            return found in (expected, version)
+
+    async def delete_table(self, name: str) -> None:
+        """See `RunStore.delete_table`."""
+        with self._turn:
+            self._tables.pop(check_run_id(name), None)
 
     async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None:
         self._saved.setdefault(task_id, []).append((step_index, text))

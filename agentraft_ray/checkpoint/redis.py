@@ -45,6 +45,7 @@ from agentraft_ray.checkpoint._scripts import (
     answer_of,
     append_item,
     as_store_error,
+    frame_list,
     meta_of,
     refused,
     sha1,
@@ -771,6 +772,28 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         key = self.keys.documents
         found = await self._calls.read(lambda client: client.hgetall(key), key)
         return {name.decode(): data for name, data in found.items()}
+
+    # --- tables --------------------------------------------------------------------------------------------------------------
+
+    async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
+        """See `RunStore.read_table`."""
+        key = self.keys.table(check_run_id(name))
+        version, *values = await self._calls.read(lambda client: client.hmget(key, ["", *fields]), key)
+        return version or b"", values
+
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+        """See `RunStore.write_table`."""
+        here = await self._calls.here()
+        fields = (expected, version, *frame_list([part for field, value in values.items() for part in (field.encode(), value)]))
+        reply = await here.writer.submit(one_write(Op.SWAP, check_run_id(name), fields, (self.keys.table(name),)))
+        if isinstance(reply, list):
+            raise refused(f"table {name}", reply, self._calls.shown_url)
+        return bool(reply)
+
+    async def delete_table(self, name: str) -> None:
+        """See `RunStore.delete_table`."""
+        key = self.keys.table(check_run_id(name))
+        await self._calls.read(lambda client: client.unlink(key), key)
 
     # --- checkpoints saved by hand -------------------------------------------------------------------------------------------
 

@@ -40,6 +40,8 @@ from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
 from agentraft_ray._runtime.recovery import changed_pipeline, refuse_unreadable
 from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
+from agentraft_ray.batch._batch import AsyncBatch, list_batches
+from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import Command, PruneReport, RunMeta, RunStore, prune
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
@@ -287,6 +289,19 @@ class Client:
     async def export(self, run_id: str) -> str:
         """The log as text that can be audited anywhere. Raises LogCorrupted."""
         return await auditing.export(self.logs, check_run_id(run_id))
+
+    # --- batches ---------------------------------------------------------------------------------------------------------------
+
+    def batch(self, name: str) -> AsyncBatch:
+        """Return an existing batch, to read, export and decide about its rows.
+
+        Its methods raise `BatchNotFound` if the store has no batch of that name.
+        """
+        return AsyncBatch(self, name)
+
+    async def batches(self) -> list[BatchStatus]:
+        """Return the stored counters of all batches, newest first."""
+        return await list_batches(self)
 
     # --- deciding --------------------------------------------------------------------------------------------------------------
 

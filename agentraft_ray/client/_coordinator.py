@@ -16,9 +16,11 @@ from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray.client._batch import Batch, OnWaiting
+from agentraft_ray._runtime.window import OnWaiting, Window, undecided
+from agentraft_ray.batch._batch import AsyncBatch, Batch
+from agentraft_ray.batch._input import BatchInput
+from agentraft_ray.batch._table import checked_settings
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._subscriptions import undecided
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
@@ -32,8 +34,8 @@ __all__ = [
     "RunHandle",
     "Submitted",
     "background_result",
-    "batch_of",
     "follow_item",
+    "window_of",
 ]
 
 T = TypeVar("T")
@@ -85,8 +87,8 @@ class ManagerConnection(Protocol):
     async def changed(self, run_id: str, *, created: bool = False) -> None:
         """Report that the client has just changed or created a run, so that a manager in this process reacts immediately."""
 
-    def block_on(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine for a caller without an event loop."""
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+        """Run a coroutine for a caller without an event loop, or with one that it `may_block_loop`."""
 
     async def close(self) -> None:
         """Drain the runs of this process, or stop following those of a cluster."""
@@ -106,6 +108,7 @@ class Coordinator:
         self.client = client
         self.connection = connection
         self.on_event = on_event
+        self.rewrap: Callable[[Pipeline | str], Coordinator] | None = None  # set by `wrap`: the same settings for another pipeline
 
     def __new__(cls, *args: object, **_: object) -> Coordinator:
         """Reject the constructor call of the first SDK with an error that names its replacement."""
@@ -181,9 +184,50 @@ class Coordinator:
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
         """
-        async with contextlib.aclosing(batch_of(self, max_concurrency).results(map(_checked, tasks))) as results:
+        async with contextlib.aclosing(window_of(self, max_concurrency).results(map(_checked, tasks))) as results:
             async for result in results:
                 yield result
+
+    def batch(
+        self,
+        rows: BatchInput | None = None,
+        *,
+        name: str,
+        id_column: str | None = None,
+        goal: str | None = None,
+        budget: Budget | None = None,
+        max_concurrency: int | None = None,
+        max_failure_rate: float | None = None,
+        canary: int | None = None,
+    ) -> Batch:
+        """Return a named, durable batch that runs the pipeline once for each row.
+
+        Nothing is read or stored until `Batch.run`. The settings are stored with the batch, and
+        None keeps the stored value.
+
+        Args:
+            rows: An iterable of dicts or `Task` objects, a pandas or Arrow table, a Ray Dataset, or
+                the path or `s3://` URL of Parquet, JSONL or CSV files. A row becomes the inputs of
+                its task. None continues the rows that the batch already has.
+            name: The name of the batch: up to 64 letters, digits, `_` and `-`.
+            id_column: The column that identifies a row. By default a `Task` is identified by its
+                id, and any other row by its content.
+            goal: The goal of every row. By default it is read from the column "goal".
+            budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
+                retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
+            max_concurrency: The maximum number of rows in progress in each process that runs the
+                batch. Defaults to 100.
+            max_failure_rate: The batch pauses when more than this share of its last 20 to 100 rows
+                has failed. Defaults to 0.5, and 1 disables the check.
+            canary: The number of rows that must end within `max_failure_rate` before others start.
+
+        Raises:
+            InvalidConfig: The name or a setting is invalid.
+        """
+        settings = checked_settings(
+            id_column=id_column, goal=goal, budget=budget, max_concurrency=max_concurrency, max_failure_rate=max_failure_rate, canary=canary
+        )
+        return Batch(AsyncBatch(self.client, name, coordinator=self, source=rows, settings=settings), self.connection)
 
     async def submit(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunHandle:
         """Start a run in the background, and return when it is stored. The arguments are those of `run`.
@@ -338,10 +382,10 @@ class Coordinator:
         await self.close()
 
 
-def batch_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> Batch:
-    """Return a batch of runs of this coordinator."""
+def window_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> Window:
+    """Return a window for runs of this coordinator."""
     store, call = coordinator.client.store, coordinator.connection.call
-    return Batch(functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change)
+    return Window(functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change)
 
 
 async def follow_item(coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None) -> RunResult:

@@ -26,7 +26,7 @@ from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._runtime.recovery import changed_pipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
-from agentraft_ray.client._batch import OnWaiting
+from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
@@ -191,7 +191,8 @@ class _Caller:
         if self._on_waiting is None or run.is_gone or any(wait.kind == "rewound" for wait in waits):
             self._end_waiting(run)
             return False
-        self._on_waiting(partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None)
+        stop = partial(self._stop_following, run) if needs_people(waits, run.machine.wake_at) else None
+        self._on_waiting(RunWait(waits, run.machine.wake_at, stop))
         return True
 
     def _stop_following(self, run: ManagedRun[Any]) -> None:
@@ -334,12 +335,12 @@ class LocalConnection:
             elif created and meta.status != "finished" and self._known.get(run_id) is None:
                 self._known.remember(run_id, Acknowledged(meta.token, meta.index, meta.head))
 
-    def block_on(self, work: Coroutine[Any, Any, T]) -> T:
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as the process."""
         with contextlib.suppress(RuntimeError):
-            asyncio.get_running_loop()
-            work.close()
-            raise InvalidConfig("run_sync was called inside a running event loop; write `await coordinator.run(task)` there")
+            if not may_block_loop and asyncio.get_running_loop():
+                work.close()
+                raise InvalidConfig("run_sync was called inside a running event loop; write `await coordinator.run(task)` there")
         return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
 
     async def _close_after(self, work: Coroutine[Any, Any, T]) -> T:

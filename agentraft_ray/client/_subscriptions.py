@@ -11,12 +11,12 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.log_watcher import LogWatcher
 from agentraft_ray._runtime.observers import events_behind, place_of, rewound_before
 from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta, RunStore
+from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
 from agentraft_ray.events import Event
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["ENDORSE", "RECORDS_FIRST", "FoldCache", "RunFold", "follow", "records_next", "refuse_absent", "undecided"]
+__all__ = ["ENDORSE", "RECORDS_FIRST", "FoldCache", "RunFold", "follow", "records_next", "refuse_absent"]
 
 ENDORSE = "endorse"
 """The kind of a command without effect: one person approves, and more are needed."""
@@ -158,12 +158,3 @@ async def refuse_absent(logs: RunLogs, run_id: str) -> RunMeta:
     if meta.expired:
         raise RunExpired(f"run {run_id!r} has expired; only its outcome is left: {meta.outcome}", run_id=run_id, outcome=meta.outcome)
     return meta
-
-
-async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
-    """Those of some waiting runs that still wait, with no decision on its way. Raises StoreError."""
-    inboxes = await store.inboxes(run_ids)
-    silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
-    # A command leaves the inbox with the record that follows from it, so the log is read after the inbox.
-    metas = await store.metas(silent)
-    return {run_id for run_id, meta in zip(silent, metas, strict=True) if not isinstance(meta, RunMeta) or meta.status == "parked"}

@@ -764,6 +764,27 @@ class StoreConformance:
             assert await store.document(names[0]) == b"second"
             await store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES))
 
+    async def test_table_writes_compare_the_version(self) -> None:
+        async with self.opened() as store:
+            name = new_run_id()
+            assert await store.read_table(name, ["a"]) == (b"", [None])
+            assert not await store.write_table(name, b"other", b"one", {"a": b"lost"})
+            values = {str(number): bytes([number]) for number in range(256)}
+            assert await store.write_table(name, b"", b"one", values | {"a": b"first"})
+            assert not await store.write_table(name, b"", b"two", {"a": b"lost"})
+            assert await store.write_table(name, b"one", b"two", {"b": b""})
+            assert await store.write_table(name, b"one", b"two", {"b": b""})  # repeated after a lost reply
+            assert await store.read_table(name, ["a", "b", "c", *values]) == (b"two", [b"first", b"", None, *values.values()])
+            await store.delete_table(name)
+            assert await store.read_table(name, ["a"]) == (b"", [None])
+
+    async def test_one_concurrent_table_write_wins(self) -> None:
+        async with self.opened() as store:
+            name, versions = new_run_id(), [b"%d" % number for number in range(8)]
+            written = await asyncio.gather(*(store.write_table(name, b"", version, {"by": version}) for version in versions))
+            [winner] = [version for version, is_written in zip(versions, written, strict=True) if is_written]
+            assert await store.read_table(name, ["by"]) == (winner, [winner])
+
     # --- the rest ------------------------------------------------------------------------------------------------------------
 
     async def test_checkpoints_saved_by_hand_stay_out_of_the_log(self) -> None:
@@ -809,6 +830,7 @@ class StoreConformance:
             await store.renew_lease("registry-owner", 5)
             await store.revoke_lease("registry-zombie")
             await store.put_document("registry", b"data")
+            await store.write_table(new_run_id(), b"", b"one", {"field": b"data"})
             await pen.write(b"one", blobs=((b"name", b"data"),), taken=("c",))
             await pen.write(b"finished", status="finished")
             await prune(store)

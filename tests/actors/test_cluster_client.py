@@ -60,7 +60,7 @@ def test_results_come_before_the_next_tasks_of_a_slow_generator() -> None:
     def tasks() -> Iterator[Task]:
         yield ONE
         deadline = time.monotonic() + WAIT_S
-        while results._batch._ended.empty() and time.monotonic() < deadline:
+        while results._window._ended.empty() and time.monotonic() < deadline:
             time.sleep(0.001)
         yield TWO
         asked.append("three")

@@ -211,7 +211,7 @@ async def test_map_limits_concurrency_and_reports_invalid_tasks() -> None:
 
 
 async def test_map_continues_decided_runs_and_yields_waiting_runs_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.client._batch._POLL_S", 0)  # as on a busy machine
+    monkeypatch.setattr("agentraft_ray._runtime.window._POLL_S", 0)  # as on a busy machine
 
     async def approve_first(ctx: StepContext) -> str:
         if ctx.run_id == "second":
@@ -238,7 +238,7 @@ async def test_map_continues_a_decided_run_while_others_are_running() -> None:
 
 
 async def test_map_returns_waiting_runs_when_too_many_are_held_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray.client._batch._MAX_WAITING", 2)
+    monkeypatch.setattr("agentraft_ray._runtime.window._MAX_WAITING", 2)
     async with asyncio.timeout(WAIT_S), coordinator_for(InMemoryCheckpointStore()) as coordinator:
         results = coordinator.map([Task("slow"), Task("t"), Task("t")])
         assert [(await anext(results)).status for _ in range(2)] == ["waiting"] * 2

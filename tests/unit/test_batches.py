@@ -11,7 +11,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray._protocol.records import Wait, needs_people
-from agentraft_ray.client._subscriptions import undecided
+from agentraft_ray._runtime.window import undecided
 
 SHOW = """
 from agentraft_ray.cluster._progress import Progress, ProgressLine

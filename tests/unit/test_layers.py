@@ -48,7 +48,7 @@ _LEAVES = frozenset(
     }
 )
 _RUNTIME = _LEAVES | {"protocol", "providers", "verifier", "guard", "checkpoint", "breaker", "config", "events", "result", "telemetry"}
-_TOP = _RUNTIME | {"runtime"}
+_TOP = _RUNTIME | {"runtime", "batch"}
 LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
     "errors": frozenset({"taxonomy"}),
@@ -77,6 +77,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "result": _LEAVES | {"protocol", "events", "checkpoint"},
     "telemetry": _LEAVES | {"protocol", "events", "result"},
     "runtime": _RUNTIME,
+    "batch": _RUNTIME | {"runtime"},
     "client": _TOP,
     "api": _TOP | {"client"},
     "coordinator": _TOP | {"api", "client"},
@@ -110,6 +111,7 @@ LAZY = {
     "numpy",
     "openai",
     "opentelemetry",
+    "pandas",
     "pint",
     "pyarrow",
     "referencing",
@@ -120,6 +122,7 @@ LAZY = {
     "vllm",
 }
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
+RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
 RAY_ROOMS = {"actors", "cluster"}
 # The adapter of each is a file that is imported when it is asked for.
 AGENT_FRAMEWORKS = set(
@@ -279,7 +282,7 @@ def test_only_the_ray_rooms_import_ray() -> None:
     assert [
         str(one)
         for one in third_party()
-        if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name != "_ray_serve.py"
+        if one.module.split(".")[0] == "ray" and room_of(one.file) not in RAY_ROOMS and one.file.name not in RAY_FILES
     ] == []
 
 
@@ -289,7 +292,7 @@ def test_third_party_imports_are_the_allowed_ones_and_heavy_ones_are_lazy() -> N
         name, room = one.module.split(".")[0], room_of(one.file)
         allowed = ANYWHERE | WHERE_USED | (set() if one.top_level else LAZY)
         allowed |= {"testing": TEST_TOOLS | {"httpx2", "openai"}, "agents": AGENT_FRAMEWORKS}.get(room, set())
-        if room not in RAY_ROOMS | {"cli", "serve"} and name not in allowed:
+        if room not in RAY_ROOMS | {"cli", "serve"} and name not in allowed and one.file.name not in RAY_FILES:
             wrong.append(str(one))
     assert wrong == []
 

@@ -12,8 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from agentraft_ray import Limits, Pipeline, Step, StepContext, Task, Verifier, VerifyInput, wrap
+from agentraft_ray._runtime import window
 from agentraft_ray._thread_pool import ThreadPool
-from agentraft_ray.client import _batch
 from agentraft_ray.taxonomy import VerificationResult
 
 
@@ -118,7 +118,7 @@ async def test_queued_sync_steps_warn_once(caplog: pytest.LogCaptureFixture) -> 
 async def test_map_warns_only_at_its_default_limit(
     max_concurrency: int | None, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_batch, "_DEFAULT_CONCURRENCY", 2)
+    monkeypatch.setattr(window, "_DEFAULT_CONCURRENCY", 2)
     coordinator = wrap(Pipeline([Step("a", lambda ctx: "done")]), store="memory")
     results = coordinator.map([Task("t") for _ in range(6)], max_concurrency=max_concurrency)
     assert [result.success async for result in results] == [True] * 6

@@ -1,4 +1,4 @@
-"""Many runs with limited concurrency, for `Coordinator.map`, `Cluster.map` and the command line."""
+"""Many runs with limited concurrency, for `map`, batches and the command line."""
 
 from __future__ import annotations
 
@@ -9,25 +9,42 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable, Generator, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
+from agentraft_ray._protocol.records import Wait
 from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult, error_result
 
-__all__ = ["Batch", "OnWaiting", "refused"]
+__all__ = ["OnWaiting", "RunWait", "Window", "refused", "undecided"]
 
 _DEFAULT_CONCURRENCY = 1_000
 _MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
 _POLL_S = 0.2  # the longest time for which the consumer blocks, so that progress is reported and Ctrl-C works
 _RECHECK_S = 0.5  # between two checks of the waiting runs
 
-OnWaiting = Callable[[Callable[[], None] | None], None]
-"""Called when a followed run starts a long wait. If the run needs a human, the argument is a function that stops following it."""
+
+class RunWait(NamedTuple):
+    """A long wait of a followed run.
+
+    Attributes:
+        waits: The conditions that the run waits for.
+        resume_at: When the run continues automatically, in seconds since the epoch, or None.
+        stop: If the run needs a human, a function that stops following it.
+    """
+
+    waits: tuple[Wait, ...]
+    resume_at: float | None
+    stop: Callable[[], None] | None
 
 
-class Batch:
+OnWaiting = Callable[[RunWait], None]
+
+
+class Window:
     """Follows runs until each has finished or waits for a human. Iterate once, with `results` or `blocking_results`.
 
     A run that waits for a human stays followed, so a decision continues it, but it does not count towards `max_concurrency`. It is returned
@@ -166,13 +183,13 @@ class Batch:
         except AgentRaftError as error:
             return refused(item, error)
 
-    def _note_wait(self, task: asyncio.Task[RunResult] | None, stop: Callable[[], None] | None) -> None:
+    def _note_wait(self, task: asyncio.Task[RunResult] | None, wait: RunWait) -> None:
         if task is None or task not in self._tasks:
             return
-        if stop is None:
+        if wait.stop is None:
             self._waiting.pop(task, None)
         else:
-            self._waiting[task] = stop
+            self._waiting[task] = wait.stop
         self._put(None)
 
     def _task_done(self, task: asyncio.Task[RunResult]) -> None:
@@ -215,9 +232,18 @@ class Batch:
 
 
 def refused(item: Task | str, error: AgentRaftError) -> RunResult:
-    """Return the result of a run in a batch that could not start or resume: waiting if the store is unavailable, otherwise failed."""
+    """Return the result of a run in a window that could not start or resume: waiting if the store is unavailable, otherwise failed."""
     result = error_result(_run_id(item), error, 0, time.perf_counter())
     return result if isinstance(error, StoreUnavailable) else replace(result, status="failed", waiting_for=())
+
+
+async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
+    """Return the given waiting runs that still wait and have not received a decision."""
+    inboxes = await store.inboxes(run_ids)
+    silent = [run_id for run_id in run_ids if not inboxes.get(run_id)]
+    # A command leaves the inbox with the record that follows from it, so the log is read after the inbox.
+    metas = await store.metas(silent)
+    return {run_id for run_id, meta in zip(silent, metas, strict=True) if not isinstance(meta, RunMeta) or meta.status == "parked"}
 
 
 def _run_id(item: Task | str) -> str:

@@ -1,0 +1,768 @@
+"""`AsyncBatch`, the operations on a batch, and `Batch`, their blocking form."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace as replace_field
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
+
+from msgspec.structs import replace
+
+from agentraft_ray._blocking import runtime_threads, user_threads
+from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._runtime.lending import waits_for_run
+from agentraft_ray._runtime.outputs import PastType
+from agentraft_ray.batch._driver import Driver
+from agentraft_ray.batch._export import Exporter, check_destination
+from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
+from agentraft_ray.batch._limits import pause, unpause
+from agentraft_ray.batch._outcomes import FINISHED, read_outcome, refresh
+from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort
+from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
+from agentraft_ray.batch._schema import arrow_schema, arrow_table, columns_of, concatenated, data_frame, merged
+from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Redo, Settings, batch_names
+from agentraft_ray.checkpoint._codec import decode_output
+from agentraft_ray.errors import AgentRaftError, BatchNotFound, InvalidConfig, RunExpired, RunNotFound, StoreError
+from agentraft_ray.extras import importing_extra, require_extra
+from agentraft_ray.pipeline import Pipeline
+
+if TYPE_CHECKING:
+    import pandas as pd
+    import pyarrow as pa
+    import ray.data
+
+
+__all__ = ["AsyncBatch", "Batch", "RowFilter", "list_batches"]
+
+_log = logging.getLogger("agentraft_ray")
+
+T = TypeVar("T")
+Params = ParamSpec("Params")
+
+_MAX_DRIVERS = 8  # leases that are checked to tell whether a batch is running
+_MAX_DECISIONS = 32  # concurrent approvals or cancellations
+_CANCEL_TRIES = 5
+_CANCEL_RETRY_S = 0.2
+_CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
+
+
+class RowFilter(TypedDict, total=False):
+    """The keyword arguments that select rows. A row must match all that are given.
+
+    Attributes:
+        status: One or several statuses.
+        ids: Values of the id column.
+        positions: Values of `BatchRow.position`.
+        cause: A value of `BatchRow.cause`.
+        where: A function that returns True for the rows to select.
+    """
+
+    status: RowStatus | Collection[RowStatus] | None
+    ids: Iterable[object] | None
+    positions: Iterable[int] | None
+    cause: str | None
+    where: Callable[[BatchRow], bool] | None
+
+
+class AsyncBatch:
+    """A named, durable batch. `Client.batch` and `Batch.aio` return one.
+
+    A batch that was opened by a `Client` has no pipeline, so it cannot run rows: `retry` and `fork`
+    only mark them for the next `run`. Methods raise `BatchNotFound` until the batch has first run.
+
+    Attributes:
+        name: The name of the batch.
+    """
+
+    def __init__(
+        self,
+        client: ClientPort,
+        name: str,
+        *,
+        coordinator: CoordinatorPort | None = None,
+        source: BatchInput | None = None,
+        settings: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.name = BatchTable(client.logs, name).name
+        self._client = client
+        self._coordinator = coordinator
+        self._runner = coordinator  # differs after a retry with another pipeline
+        self._is_rewrapped = False
+        self._drives = 0
+        self._source = source
+        self._is_consumed = False
+        self._settings = settings or {}
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+    async def _call(self, work: Callable[[BatchTable], Coroutine[Any, Any, T]]) -> T:
+        """Call `work` on an event loop where the store is open."""
+        call = work(BatchTable(self._client.logs, self.name))
+        return await (call if self._coordinator is None else self._coordinator.connection.call(call))
+
+    # --- running -------------------------------------------------------------------------------------------------------------
+
+    async def run(
+        self, *, output: str | os.PathLike[str] | None = None, progress: Callable[[BatchStatus], None] | None = None
+    ) -> BatchStatus:
+        """Run the rows until each has ended or waits, or the batch pauses.
+
+        Call it again to continue after a crash, a pause or a decision. Rows that have ended never
+        run again, and new rows of the input are added.
+
+        Args:
+            output: Where to `export` the results, unless the batch pauses.
+            progress: Called twice a second and at the end, on the event loop that runs the batch.
+
+        Returns:
+            The status. Check `state`: a paused batch is returned, not raised.
+
+        Raises:
+            InvalidConfig: The input or output is invalid, or `id_column` has changed.
+            StoreError: The store is unavailable or full. Run the batch again when it is back.
+        """
+        if output is not None:
+            check_destination(output)
+        if self._is_consumed:
+            raise InvalidConfig("The rows of this batch came from an iterator that was read in part. Create the batch again with new rows.")
+        status = await self._call(lambda table: self._run(table, self._source, progress))
+        if output is not None and status.state != "paused":
+            await self.export(output)
+        return status
+
+    async def _run(self, table: BatchTable, source: BatchInput | None, progress: Callable[[BatchStatus], None] | None) -> BatchStatus:
+        on_head = None if progress is None else lambda head: progress(_status_of(self.name, head, is_driven=True))
+        try:
+            async with self._driving(table, source, is_whole=True) as (runner, head, reader):
+                self._is_consumed = self._is_consumed or isinstance(source, Iterator)
+                await Driver(runner, table, head, on_head).run(reader)
+        except asyncio.CancelledError:
+            with contextlib.suppress(StoreError, BatchNotFound):
+                await self._refresh(table, ("running",))
+            raise
+        status = await self._status(table)
+        if isinstance(source, Iterator) and status.state != "paused":
+            self._source, self._is_consumed = None, False
+        if status.state == "paused":
+            _log.warning("Batch %s is paused. %s", self.name, status.reason)
+        if status.input_changed and source is not None:
+            message = "%d rows of batch %s have changed since they ran, and keep their results. Give them new ids to run them again."
+            _log.warning(message, status.input_changed, self.name)
+        if progress is not None:
+            progress(status)
+        return status
+
+    async def process(self, rows: BatchInput) -> pa.Table:
+        """Add rows to the batch, run them, and return their results in the order of `rows`.
+
+        Many processes may call this concurrently, each with its own block of rows, and they share
+        the budget and the failure rate. Rows that have ended are returned without running again. A
+        row whose id has already run with other content is returned as failed. Unlike `run`, this
+        does not end a pause: rows that could not start are returned as pending.
+
+        Returns:
+            One result for each row, in the schema of `to_arrow`.
+        """
+        require_extra("Batch.process", "batch")
+        return await self._call(lambda table: self._process(table, rows))
+
+    async def _process(self, table: BatchTable, source: BatchInput) -> pa.Table:
+        async with self._driving(table, source, is_whole=False) as (runner, head, reader):
+            assert reader is not None
+            placed = await Driver(runner, table, head).process(reader)
+        head, results = await table.head(), []
+        for start in range(0, len(placed), CHUNK_ROWS):
+            part = placed[start : start + CHUNK_ROWS]
+            for (given, _), entry in zip(part, await table.entries([position for _, position in part]), strict=True):
+                row = await self._row(table, entry)
+                if given.content != entry.content:
+                    reason = "Another row with this id and other content is already in the batch."
+                    row = BatchRow(id=given.id, position=entry.position, status="failed", cause="DuplicateId", reason=reason)
+                elif entry.status == "pending" and head.pause is not None:
+                    row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
+                results.append(row)
+        return arrow_table(results, head.columns)
+
+    @contextlib.asynccontextmanager
+    async def _driving(
+        self, table: BatchTable, source: BatchInput | None, *, is_whole: bool
+    ) -> AsyncIterator[tuple[CoordinatorPort, Head, RowReader | None]]:
+        """Open the input, store the settings, and hold a lease that shows that the batch is running."""
+        runner = self._require_runner()
+        async with contextlib.AsyncExitStack() as stack:
+            stored, reader = None, None
+            with contextlib.suppress(*(() if source is None else (BatchNotFound,))):
+                stored = await table.head()
+            if source is not None:
+                reader = await user_threads.run(RowReader, source, self._settings_over(stored), runner.compiled.limits)
+                stack.callback(reader.close)
+            if stored is None:
+                await table.create()
+            owner = await stack.enter_async_context(Owner(self._client.store, self._client.lease_ttl_s, "batch-"))
+            is_driven = stored is not None and not is_whole and await self._is_driven(stored)
+
+            def start(head: Head) -> None:
+                self._configure(head, runner)
+                head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
+                if not is_driven:
+                    head.started = (time.time(), head.ended)
+                if is_whole:
+                    unpause(head)
+                if is_whole and reader is not None:
+                    head.is_read, head.expected = False, reader.total
+
+            head = await table.change_head(start)
+            self._drives += 1
+            stack.push_async_callback(self._end_drive, runner)
+            stack.enter_context(waits_for_run())
+            yield runner, head, reader
+
+    async def _end_drive(self, runner: CoordinatorPort) -> None:
+        self._drives -= 1
+        if self._is_rewrapped and not self._drives:
+            await runner.close()
+
+    def _require_runner(self) -> CoordinatorPort:
+        if self._runner is None:
+            raise InvalidConfig(f"Running a batch requires its pipeline. Use wrap(pipeline).batch(name={self.name!r}).")
+        return self._runner
+
+    def _settings_over(self, stored: Head | None) -> Settings:
+        settings = replace(Settings() if stored is None else stored.settings, **self._settings)
+        if stored is not None and stored.size and settings.id_column != stored.settings.id_column:
+            raise InvalidConfig(
+                f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got {settings.id_column!r}. "
+                "Every row would run again. Use another batch name."
+            )
+        return settings
+
+    def _configure(self, head: Head, runner: CoordinatorPort) -> None:
+        settings = self._settings_over(head)
+        if settings.canary != head.settings.canary:
+            head.canary_started, head.recent = 0, b""
+        head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
+        columns = columns_of(runner.compiled.output_types[-1].annotation)
+        head.columns = merged(head.columns, columns) if head.ended or head.counts["running"] else columns
+
+    async def pause(self, reason: str = "") -> None:
+        """Let no further row start, in any process. Rows in progress continue, and `run` then returns."""
+        await self._call(lambda table: table.change_head(lambda head: pause(head, "manual", reason or "The batch was paused on request.")))
+
+    async def unpause(self) -> None:
+        """End a pause without running any row, for callers of `process`. `run` does this itself."""
+        await self._call(lambda table: table.change_head(unpause))
+
+    # --- reading -------------------------------------------------------------------------------------------------------------
+
+    async def status(self, *, refresh: bool = True) -> BatchStatus:
+        """Return the counters, the cost and the estimated time left.
+
+        Args:
+            refresh: Whether to first check the runs of the rows that have not succeeded, which may
+                have been decided or retried since. Without it, the call reads only the counters.
+        """
+        return await self._call(lambda table: self._status(table, refreshes=refresh))
+
+    async def _status(self, table: BatchTable, *, refreshes: bool = False) -> BatchStatus:
+        if refreshes:
+            await self._refresh(table)
+        head = await table.head()
+        return _status_of(self.name, head, is_driven=await self._is_driven(head))
+
+    async def _is_driven(self, head: Head) -> bool:
+        for owner in reversed(head.drivers):
+            if await self._client.store.lease_alive(owner):
+                return True
+        return False
+
+    async def _refresh(self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE) -> None:
+        async for entries in table.scan(statuses):
+            await refresh(self._client, table, entries)
+
+    async def rows(
+        self, *, start: int = 0, limit: int | None = None, with_inputs: bool = False, refresh: bool = True, **filters: Unpack[RowFilter]
+    ) -> list[BatchRow]:
+        """Return the selected rows in the order of the input.
+
+        Args:
+            start: The first position to consider. To page, pass the last position plus one.
+            limit: The maximum number of rows.
+            with_inputs: Whether to read the inputs of each row from its log.
+            refresh: See `status`.
+            filters: See `RowFilter`.
+
+        Raises:
+            RunExpired: An output of more than 16 KiB has expired with its run and was not archived.
+        """
+
+        async def read(table: BatchTable) -> list[BatchRow]:
+            found: list[BatchRow] = []
+            async with contextlib.aclosing(self._select(table, filters, start=start, refreshes=refresh)) as chunks:
+                async for entries in chunks:
+                    wanted = entries if limit is None else entries[: max(0, limit - len(found))]
+                    found += await asyncio.gather(*(self._row(table, entry, with_inputs=with_inputs) for entry in wanted))
+                    if limit is not None and len(found) >= limit:
+                        break
+            return found
+
+        return await self._call(read)
+
+    async def causes(self) -> dict[str, int]:
+        """Return the number of failed, cancelled and waiting rows for each cause, most frequent first."""
+
+        async def count(table: BatchTable) -> dict[str, int]:
+            counts: Counter[str] = Counter()
+            async for entries in table.scan(("waiting", "failed", "cancelled")):
+                counts.update(entry.cause for entry in entries)
+            return dict(counts.most_common())
+
+        return await self._call(count)
+
+    async def _select(
+        self,
+        table: BatchTable,
+        filters: RowFilter,
+        among: Collection[RowStatus] = ROW_STATUSES,
+        *,
+        start: int = 0,
+        refreshes: bool = True,
+    ) -> AsyncGenerator[list[Entry], None]:
+        statuses, cause, where = _statuses_of(filters, among), filters.get("cause"), filters.get("where")
+        if refreshes:
+            await self._refresh(table)
+        positions = await _positions_of(table, filters)
+        async for chunk in table.scan(statuses, start) if positions is None else _entries_at(table, positions):
+            entries = [one for one in chunk if one.status in statuses and one.position >= start and cause in (None, one.cause)]
+            yield entries if where is None else [one for one in entries if where(await self._row(table, one))]
+
+    async def _row(self, table: BatchTable, entry: Entry, *, with_inputs: bool = False) -> BatchRow:
+        run_id, inputs = table.run_id(entry) if entry.has_run else None, None
+        if with_inputs and run_id is not None:
+            with contextlib.suppress(RunNotFound, RunExpired):
+                inputs = decode_output((await self._client.logs.first_record(run_id)).task.inputs)
+        return BatchRow(
+            id=entry.id,
+            position=entry.position,
+            status=entry.status,
+            cause=entry.cause,
+            reason=entry.reason,
+            attempts=entry.attempts,
+            cost=entry.cost.cost(),
+            effects=entry.effects,
+            output=await self._output(table, entry) if entry.status == "succeeded" else None,
+            run_id=run_id,
+            input_changed=entry.input_changed,
+            inputs=inputs,
+        )
+
+    async def _output(self, table: BatchTable, entry: Entry) -> Any:
+        data, run_id = entry.output, table.run_id(entry)
+        try:
+            data = data or (await read_outcome(self._client, run_id)).output
+        except (RunNotFound, RunExpired) as error:
+            message = (
+                f"The output of row {entry.id!r} of batch {self.name!r} was too large to keep in the batch, and its run has expired. "
+                "Export a batch within the retention of its runs, or configure an archive."
+            )
+            raise RunExpired(message, run_id=run_id, outcome="succeeded") from error
+        assert data is not None
+        return PastType(None if self._runner is None else self._runner.compiled.output_types[-1]).decode(data)
+
+    async def _each_chunk(self, table: BatchTable, filters: RowFilter, take: Callable[[list[BatchRow]], object]) -> int:
+        """Pass the selected rows to a blocking function in chunks, and return their number."""
+        count = 0
+        async for entries in self._select(table, filters):
+            await runtime_threads.run(take, [await self._row(table, entry) for entry in entries])
+            count += len(entries)
+        return count
+
+    async def schema(self) -> pa.Schema:
+        """Return the Arrow schema of the results. With a pipeline, the batch need not exist yet."""
+
+        async def read(table: BatchTable) -> pa.Schema:
+            head = Head(b"", 0.0)
+            with contextlib.suppress(*(() if self._runner is None else (BatchNotFound,))):
+                head = await table.head()
+            if self._runner is not None:
+                self._configure(head, self._runner)
+            return arrow_schema(head.columns)
+
+        return await self._call(read)
+
+    async def to_arrow(self, **filters: Unpack[RowFilter]) -> pa.Table:
+        """Return the selected rows as a `pyarrow.Table`, in the order of the input."""
+
+        async def read(table: BatchTable) -> pa.Table:
+            columns = (await table.head()).columns
+            tables = [arrow_table([], columns)]
+            await self._each_chunk(table, filters, lambda rows: tables.append(arrow_table(rows, columns)))
+            return concatenated(tables)
+
+        return await self._call(read)
+
+    async def to_pandas(self, **filters: Unpack[RowFilter]) -> pd.DataFrame:
+        """Return the selected rows as a data frame. Integer and boolean columns keep their types despite nulls."""
+        require_extra("Batch.to_pandas", "batch")
+        return data_frame(await self.to_arrow(**filters))
+
+    async def to_ray(self, **filters: Unpack[RowFilter]) -> ray.data.Dataset:
+        """Return the selected rows as a Ray Dataset, whose blocks are in Ray's object store."""
+        with importing_extra("Batch.to_ray", "cluster"):
+            from agentraft_ray.batch._ray_dataset import DatasetBuilder  # noqa: PLC0415
+
+        async def read(table: BatchTable) -> ray.data.Dataset:
+            builder = DatasetBuilder((await table.head()).columns)
+            await self._each_chunk(table, filters, builder.add)
+            return await runtime_threads.run(builder.build)
+
+        return await self._call(read)
+
+    async def export(self, destination: str | os.PathLike[str], **filters: Unpack[RowFilter]) -> int:
+        """Write the selected rows in the order of the input, replacing an earlier export.
+
+        Args:
+            destination: A path or `s3://` URL. It names a `.parquet`, `.jsonl` or `.csv` file, or
+                a directory for files named `part-00000.parquet` and so on.
+            filters: See `RowFilter`.
+
+        Returns:
+            The number of rows.
+
+        Raises:
+            OSError: The files cannot be written.
+            RunExpired: See `rows`.
+        """
+
+        async def write(table: BatchTable) -> int:
+            with contextlib.closing(Exporter(destination, (await table.head()).columns)) as exporter:
+                count = await self._each_chunk(table, filters, exporter.write)
+                await runtime_threads.run(exporter.commit)
+            return count
+
+        return await self._call(write)
+
+    # --- bulk operations -----------------------------------------------------------------------------------------------------
+
+    async def retry(
+        self,
+        *,
+        pipeline: Pipeline | str | None = None,
+        fresh: bool = False,
+        by: str = "",
+        progress: Callable[[BatchStatus], None] | None = None,
+        **filters: Unpack[RowFilter],
+    ) -> BatchStatus:
+        """Run the selected rows again. Without `status`, `ids` or `positions`, these are the failed rows.
+
+        Committed steps that have not changed are kept, and no effect runs twice. An output or
+        question that waits for a human is discarded. A row that has succeeded runs again only if
+        one of its steps has changed. Invalid rows need a corrected input and `run` instead.
+
+        Args:
+            pipeline: A changed pipeline or its import path, which this object uses from now on. A
+                step has changed if its name, goal, `version`, `after`, verifier or output type has.
+            fresh: See `Coordinator.retry`.
+            by: The name to record in the logs.
+            progress: See `run`.
+            filters: See `RowFilter`.
+
+        Returns:
+            The status when the rows have ended or wait again, or the batch has paused.
+        """
+        if all(filters.get(name) is None for name in ("status", "ids", "positions")):
+            filters["status"] = "failed"
+        return await self._redo("", pipeline, fresh, by, progress, filters)
+
+    async def fork(
+        self,
+        step: str,
+        *,
+        pipeline: Pipeline | str | None = None,
+        by: str = "",
+        progress: Callable[[BatchStatus], None] | None = None,
+        **filters: Unpack[RowFilter],
+    ) -> BatchStatus:
+        """Run a step and its dependents again for the selected rows, and replace their results.
+
+        By default this includes the rows that have succeeded, but not those that are pending or
+        running. Effects do not run again. The other arguments are those of `retry`.
+
+        Raises:
+            InvalidConfig: The pipeline has no such step.
+        """
+        if not step:
+            raise InvalidConfig("step must be the name of a step, got ''.")
+        return await self._redo(step, pipeline, False, by, progress, filters)
+
+    async def _redo(
+        self,
+        step: str,
+        pipeline: Pipeline | str | None,
+        fresh: bool,
+        by: str,
+        progress: Callable[[BatchStatus], None] | None,
+        filters: RowFilter,
+    ) -> BatchStatus:
+        runner = self._runner if pipeline is None else await self._rewrapped(pipeline)
+        if step and runner is not None and runner.compiled.plan.index_of(step) is None:
+            raise InvalidConfig(f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}.")
+        self._runner, self._is_rewrapped = runner, self._is_rewrapped or pipeline is not None
+
+        def mark(selected: Entry, _: Head, entry: Entry) -> Entry | None:
+            if (entry.status, entry.generation) != (selected.status, selected.generation):
+                return None
+            if not entry.has_run:  # it was cancelled before it started, so it needs its input
+                return replace(entry, status="pending", cause="", reason="") if entry.status == "cancelled" else None
+            discards = entry.status == "waiting" and entry.cause.startswith(("approval", "answer"))
+            return replace(entry, status="pending", redo=Redo(entry.status, step, discards, fresh, by))
+
+        async def redo(table: BatchTable) -> BatchStatus:
+            async for entries in self._select(table, filters, (*FINISHED, "waiting")):
+                await table.update_many([(entry.position, functools.partial(mark, entry)) for entry in entries])
+            return await (self._status(table) if runner is None else self._run(table, None, progress))
+
+        return await self._call(redo)
+
+    async def _rewrapped(self, pipeline: Pipeline | str) -> CoordinatorPort:
+        self._require_runner()
+        rewrap = None if self._coordinator is None else self._coordinator.rewrap
+        if rewrap is None:
+            raise InvalidConfig(f"pipeline= requires a coordinator from wrap. Use wrap(pipeline).batch(name={self.name!r}) instead.")
+        return await runtime_threads.run(rewrap, pipeline)
+
+    async def cancel(self, *, by: str = "", **filters: Unpack[RowFilter]) -> int:
+        """Cancel the selected rows that have not ended, and return their number.
+
+        Without a filter, the batch is also paused, so that the rest of its input is not read.
+        """
+
+        def unqueue(_: Head, entry: Entry) -> Entry | None:
+            if entry.status != "pending":
+                return None
+            if entry.redo is None:
+                return replace(entry, status="cancelled", cause="RunCancelled", reason="The row was cancelled before it started.")
+            return replace(entry, status=entry.redo.status, redo=None, limit=NOTHING if entry.redo.status in FINISHED else entry.limit)
+
+        async def cancel_row(table: BatchTable, entry: Entry) -> bool:
+            if entry.status == "pending":
+                entry = await table.update(entry.position, unqueue)
+            if entry.status not in FINISHED:
+                await _cancel_run(self._client, table.run_id(entry), by)
+            return True
+
+        async def cancel(table: BatchTable) -> int:
+            if all(value is None for value in filters.values()):
+                head = await table.head()
+                if not head.is_read or await self._is_driven(head):
+                    await table.change_head(lambda head: pause(head, "manual", "The batch was cancelled."))
+            return await self._decide(table, filters, ("pending", "running", "waiting"), cancel_row)
+
+        return await self._call(cancel)
+
+    async def approve(self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]) -> int:
+        """Approve the outputs and step starts that the selected rows wait for.
+
+        Questions, including the approval of a tool call, are not answered. The rows continue
+        automatically on a cluster or while the batch is running, and otherwise with the next `run`.
+
+        Args:
+            step: The only step to approve. By default, any step.
+            by: The name to record in the logs.
+            note: A note to record in the logs.
+            filters: See `RowFilter`.
+
+        Returns:
+            The number of rows with an approval.
+        """
+
+        async def approve_row(table: BatchTable, entry: Entry) -> bool:
+            if entry.status == "failed" and not entry.cause.startswith("OutputUndecided"):
+                return False
+            view = await self._client.view(table.run_id(entry), steps_count=0)
+            waits = [wait for wait in (*view.waits, *view.child_waits) if wait.about != "question" and step in (None, wait.step)]
+            for wait in waits:
+                await self._client.approve(wait.run_id, wait.step, by=by, note=note, digest=wait.digest or None)
+            return bool(waits)
+
+        return await self._call(lambda table: self._decide(table, filters, ("waiting", "failed"), approve_row))
+
+    async def _decide(
+        self, table: BatchTable, filters: RowFilter, among: Collection[RowStatus], decide: Callable[[BatchTable, Entry], Awaitable[bool]]
+    ) -> int:
+        count, slots = 0, asyncio.Semaphore(_MAX_DECISIONS)
+
+        async def decide_row(entry: Entry) -> bool:
+            try:
+                async with slots:
+                    return await decide(table, entry)
+            except StoreError:
+                raise
+            except AgentRaftError as error:  # the run has ended, expired or been decided meanwhile
+                _log.warning("Row %d of batch %s was skipped: %s", entry.position, self.name, error)
+                return False
+
+        async for entries in self._select(table, filters, among):
+            count += sum(await asyncio.gather(*map(decide_row, entries)))
+            await refresh(self._client, table, await table.entries([entry.position for entry in entries]))
+        return count
+
+    async def delete(self) -> None:
+        """Delete the batch and its results. Its runs stay until they expire.
+
+        A new batch of the same name runs every row again, including its effects.
+
+        Raises:
+            InvalidConfig: The batch is running, or has running or waiting rows.
+        """
+
+        async def delete(table: BatchTable) -> None:
+            status = await self._status(table, refreshes=True)
+            if status.state == "running" or status.running or status.waiting:
+                raise InvalidConfig(f"Batch {self.name!r} is running or has unfinished runs. Cancel it before you delete it.")
+            await table.delete()
+
+        await self._call(delete)
+
+
+async def _cancel_run(client: ClientPort, run_id: str, by: str) -> None:
+    for tries_left in reversed(range(_CANCEL_TRIES)):
+        try:
+            await client.cancel(run_id, by=by)
+        except RunNotFound:  # a row is marked as running just before its run is created
+            if not tries_left:
+                raise
+            await asyncio.sleep(_CANCEL_RETRY_S)
+        else:
+            return
+
+
+def _statuses_of(filters: RowFilter, among: Collection[RowStatus]) -> list[RowStatus]:
+    if unknown := set(filters) - set(RowFilter.__annotations__):
+        raise TypeError(f"A row filter must be one of {', '.join(RowFilter.__annotations__)}, got {unknown.pop()!r}.")
+    given = filters.get("status")
+    wanted = ROW_STATUSES if given is None else (given,) if isinstance(given, str) else tuple(given)
+    if not set(wanted) <= set(ROW_STATUSES):
+        raise InvalidConfig(f"status must be one or more of {', '.join(ROW_STATUSES)}, got {given!r}.")
+    return [status for status in among if status in wanted]
+
+
+async def _positions_of(table: BatchTable, filters: RowFilter) -> list[int] | None:
+    ids, given = filters.get("ids"), filters.get("positions")
+    positions = None if given is None else set(map(int, given))
+    if isinstance(ids, (str, bytes)):
+        raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
+    if ids is not None:
+        salt, found = (await table.head()).salt, set[int]()
+        keys = [key_of(salt, text) for text in map(text_of_id, ids) if text is not None]
+        for start in range(0, len(keys), CHUNK_ROWS):
+            found.update(await table.positions_of(keys[start : start + CHUNK_ROWS]))
+        positions = found if positions is None else positions & found
+    return None if positions is None else sorted(positions)
+
+
+async def _entries_at(table: BatchTable, positions: Sequence[int]) -> AsyncIterator[list[Entry]]:
+    for start in range(0, len(positions), CHUNK_ROWS):
+        yield await table.entries(positions[start : start + CHUNK_ROWS])
+
+
+def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
+    counts = head.counts
+    total = head.size if head.is_read else None if head.expected is None else max(head.size, head.expected)
+    pending = counts["pending"] + (total or head.size) - head.size
+    state: BatchState = "waiting" if counts["waiting"] else "finished"
+    has_work = pending or counts["running"] or not head.is_read
+    if head.pause is not None and (has_work or counts["waiting"]):
+        state = "paused"
+    elif is_driven:
+        state = "running"
+    elif has_work:
+        state = "interrupted"
+    started_at, ended_before = head.started
+    elapsed_s = (time.time() if is_driven else head.updated_at) - started_at
+    rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
+    pause_kind, reason = head.pause if head.pause is not None and state == "paused" else (None, "")
+    return BatchStatus(
+        name=name,
+        pipeline=head.pipeline,
+        state=state,
+        pause_kind=pause_kind,
+        reason=reason,
+        total=total,
+        pending=pending,
+        running=counts["running"],
+        waiting=counts["waiting"],
+        succeeded=counts["succeeded"],
+        failed=counts["failed"],
+        cancelled=counts["cancelled"],
+        input_changed=head.input_changed,
+        cost=head.cost.cost(),
+        budget_tokens=head.settings.budget_tokens,
+        budget_usd=head.settings.budget_usd,
+        rows_per_s=rate,
+        eta_s=(pending + counts["running"]) / rate if state == "running" and rate and total is not None else None,
+        created_at=head.created_at,
+        updated_at=head.updated_at,
+    )
+
+
+async def list_batches(client: ClientPort) -> list[BatchStatus]:
+    """Return the status of every batch from its counters, newest first."""
+    found = []
+    for name in reversed(await batch_names(client.logs)):
+        with contextlib.suppress(BatchNotFound):  # it is being created or deleted
+            found.append(await AsyncBatch(client, name).status(refresh=False))
+    return found
+
+
+def _blocking(method: Callable[Concatenate[AsyncBatch, Params], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Batch, Params], T]:
+    def call(self: Batch, /, *args: Params.args, **kwargs: Params.kwargs) -> T:
+        return self._connection.block_on(method(self.aio, *args, **kwargs), may_block_loop=True)
+
+    functools.update_wrapper(call, method)
+    return call
+
+
+class Batch:
+    """A named, durable batch, as `Coordinator.batch` returns it.
+
+    Its methods are those of `AsyncBatch`, but block. They work in a notebook too, and Ctrl-C
+    interrupts them safely.
+
+    Attributes:
+        name: The name of the batch.
+        aio: The same batch with async methods.
+    """
+
+    def __init__(self, aio: AsyncBatch, connection: ConnectionPort) -> None:
+        self.name = aio.name
+        self.aio = aio
+        self._connection = connection
+
+    def __repr__(self) -> str:
+        return f"Batch({self.name!r})"
+
+    run = _blocking(AsyncBatch.run)
+    process = _blocking(AsyncBatch.process)
+    pause = _blocking(AsyncBatch.pause)
+    unpause = _blocking(AsyncBatch.unpause)
+    status = _blocking(AsyncBatch.status)
+    rows = _blocking(AsyncBatch.rows)
+    causes = _blocking(AsyncBatch.causes)
+    schema = _blocking(AsyncBatch.schema)
+    to_arrow = _blocking(AsyncBatch.to_arrow)
+    to_pandas = _blocking(AsyncBatch.to_pandas)
+    to_ray = _blocking(AsyncBatch.to_ray)
+    export = _blocking(AsyncBatch.export)
+    retry = _blocking(AsyncBatch.retry)
+    fork = _blocking(AsyncBatch.fork)
+    cancel = _blocking(AsyncBatch.cancel)
+    approve = _blocking(AsyncBatch.approve)
+    delete = _blocking(AsyncBatch.delete)

@@ -1,0 +1,412 @@
+"""Runs the rows of a batch through a window. Any number of drivers may run one batch concurrently.
+
+A driver keeps no state that matters: a row is marked as running before its run is created, run ids
+follow from row ids, and the result is copied from the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._blocking import user_threads
+from agentraft_ray._protocol.records import Wait, is_for_people
+from agentraft_ray._runtime.window import OnWaiting, RunWait, Window, undecided
+from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
+from agentraft_ray.batch._outcomes import FINISHED, applied, error_text, lost, read_outcome, refresh, wait_text
+from agentraft_ray.batch._ports import CoordinatorPort
+from agentraft_ray.batch._redo import apply_redo
+from agentraft_ray.batch._results import RowStatus
+from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Transaction
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.errors import (
+    AgentRaftError,
+    DurabilityUnverified,
+    LogCorrupted,
+    RunExpired,
+    RunNotFound,
+    StoreFull,
+    StoreUnavailable,
+)
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import RunResult
+
+__all__ = ["Driver"]
+
+_TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
+_ADMISSION_POLL_S = 0.1
+_BREAKER_COOLDOWNS = 3  # a batch pauses when no row has ended for so many cooldowns of an open breaker
+_MAX_SWEEPS = 20  # a run with a decision that this pipeline cannot resume would be found forever
+_OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
+
+
+@dataclass(slots=True)
+class _Work:
+    """A row in the window. `wait` is the latest wait of its run, and `woken` reports a change."""
+
+    entry: Entry
+    task: Task | None = None
+    is_started: bool = False
+    wait: RunWait | None = None
+    woken: asyncio.Future[None] | None = None
+
+    def wake(self, *_: object) -> None:
+        if self.woken is not None and not self.woken.done():
+            self.woken.set_result(None)
+
+
+class Driver:
+    """One pass of one process over a batch.
+
+    Args:
+        head: The head at the start, with the settings to apply.
+        on_head: Called twice a second with the current head.
+    """
+
+    def __init__(self, coordinator: CoordinatorPort, table: BatchTable, head: Head, on_head: Callable[[Head], None] | None = None) -> None:
+        self._coordinator = coordinator
+        self._client = coordinator.client
+        self._table = table
+        self._head = head
+        self._on_head = on_head
+        self._budget = RowBudget(head.settings, coordinator.compiled.plan)
+        self._rows: dict[int, _Work] = {}
+        self._starts: dict[int, asyncio.Future[Entry | None]] = {}
+        self._has_changed = asyncio.Event()
+        self._taken = 0
+
+    async def run(self, reader: RowReader | None) -> None:
+        """Continue the unfinished rows, run the new rows of the input, and wait for other drivers."""
+        await self._supervised(self._run(reader))
+
+    async def process(self, reader: RowReader) -> list[tuple[InputRow, int]]:
+        """Run exactly the given rows, and return them with their positions in the batch."""
+        rows: list[tuple[InputRow, int]] = []
+
+        async def items() -> AsyncIterator[_Work]:
+            async for row, entry in self._register(reader):
+                rows.append((row, entry.position))
+                if entry.status not in FINISHED and row.content == entry.content and row.task is not None:
+                    yield _Work(entry, row.task)
+
+        await self._supervised(self._drain(items()))
+        return rows
+
+    async def _run(self, reader: RowReader | None) -> None:
+        async def items() -> AsyncIterator[_Work]:
+            async for work in self._unfinished(is_first=True):
+                yield work
+            if reader is not None and self._head.pause is None:
+                async for row, entry in self._register(reader):
+                    if self._head.pause is not None:
+                        return
+                    if entry.status == "pending" and not entry.has_run:
+                        yield _Work(entry, row.task)
+                await self._table.change_head(_mark_read)
+
+        await self._drain(items())
+        sweeps = itertools.count(1)
+        while self._head.pause is None:  # for the rows of other drivers, and for decisions and retries that arrived meanwhile
+            self._taken = 0
+            await self._drain(self._unfinished(is_first=False))
+            if not self._taken or next(sweeps) >= _MAX_SWEEPS:
+                return
+
+    async def _supervised(self, work: Awaitable[None]) -> None:
+        tasks = [asyncio.ensure_future(one) for one in (work, self._admit_queued(), self._watch())]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+            await self._table.flush()
+
+    # --- finding rows --------------------------------------------------------------------------------------------------------
+
+    async def _register(self, reader: RowReader) -> AsyncIterator[tuple[InputRow, Entry]]:
+        while rows := await user_threads.run(reader.read, self._head.salt):
+            for pair in zip(rows, await self._table.transact(partial(_register, rows)), strict=True):
+                yield pair
+
+    async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
+        """Yield the rows that can continue without their input. After the first pass, a waiting row needs a decision."""
+        for statuses in (("running", "waiting"), ("pending",)):  # rows in progress first: pending rows may wait for their end
+            async for entries in self._table.scan(statuses):
+                for entry in await self._continuable(entries, is_first=is_first):
+                    if self._head.pause is not None:
+                        return
+                    yield _Work(entry)
+
+    async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
+        entries = [entry for entry in entries if entry.has_run and entry.position not in self._rows]
+        idle = {self._table.run_id(one): one for one in entries if one.status == "waiting" and (one.needs_decision or not is_first)}
+        skipped = {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))} if idle else set()
+        # A run that a human has decided is parked again if its owner was closed before it ended.
+        await refresh(self._client, self._table, [entry for entry in entries if entry.position in skipped])
+        skipped = {one.position for one in await self._table.entries(list(skipped)) if one.needs_decision or not is_first}
+        found = [entry for entry in entries if entry.position not in skipped]
+        # A driver that was killed may have marked rows as running without creating their runs.
+        unsure = [entry for entry in found if entry.status == "running" and not entry.log_index and not entry.generation]
+        metas = await self._client.store.metas([self._table.run_id(entry) for entry in unsure])
+        missing = {entry.position for entry, meta in zip(unsure, metas, strict=True) if meta is None}
+        await self._table.update_many([(position, _unstarted) for position in missing])
+        return [entry for entry in found if entry.position not in missing]
+
+    async def _drain(self, items: AsyncIterator[_Work]) -> None:
+        async def positions() -> AsyncIterator[str]:
+            async for work in items:
+                if work.entry.position not in self._rows:
+                    self._rows[work.entry.position] = work
+                    self._taken += 1
+                    yield str(work.entry.position)
+
+        window = Window(self._follow, self._undecided, self._head.settings.max_concurrency)
+        async with contextlib.aclosing(window.results(positions())) as results:
+            async for result in results:
+                if result.error is not None:  # the errors of rows are in the table, so this one concerns the batch
+                    result.raise_for_error()
+
+    async def _undecided(self, positions: Sequence[str]) -> set[str]:
+        works = (self._rows.get(int(position)) for position in positions)
+        by_run = {self._table.run_id(work.entry): str(work.entry.position) for work in works if work is not None}
+        return {by_run[run_id] for run_id in await undecided(self._client.store, list(by_run))}
+
+    # --- starting rows -------------------------------------------------------------------------------------------------------
+
+    async def _admit_queued(self) -> None:
+        stalled_since, ended = time.monotonic(), self._head.ended
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_ADMISSION_POLL_S if self._starts else None):
+                    await self._has_changed.wait()
+            self._has_changed.clear()
+            positions = list(itertools.islice(self._starts, CHUNK_ROWS))
+            if not positions:
+                continue
+            head, answers = await self._table.transact(partial(self._admit, positions), positions)
+            self._head = head
+            for position, entry in answers.items():
+                if not (future := self._starts.pop(position)).done():
+                    future.set_result(entry)
+            if len(answers) == len(positions):
+                self._has_changed.set()
+            if answers or head.ended != ended or any(work.is_started and work.entry.status == "running" for work in self._rows.values()):
+                stalled_since, ended = time.monotonic(), head.ended
+            elif time.monotonic() - stalled_since > self._client.lease_ttl_s:
+                await self._adopt_running()
+                stalled_since = time.monotonic()
+
+    async def _admit(self, positions: Sequence[int], transaction: Transaction) -> tuple[Head, dict[int, Entry | None]]:
+        answers: dict[int, Entry | None] = {}
+        for position in positions:
+            entry = transaction.get(position)
+            verdict = admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
+            if verdict == "wait":
+                break
+            answers[position] = None if verdict == "paused" else verdict
+            if isinstance(verdict, Entry):
+                transaction.put(verdict)
+        return transaction.head, answers
+
+    async def _adopt_running(self) -> None:
+        """Follow the rows of other drivers that keep this driver's rows from starting. Those drivers may be dead."""
+        async for entries in self._table.scan(("running",)):
+            works = [_Work(entry) for entry in await self._continuable(entries, is_first=False)]
+            self._rows |= {work.entry.position: work for work in works}
+            await asyncio.gather(*(self._follow(str(work.entry.position), _stop_following) for work in works))
+
+    # --- following a row -----------------------------------------------------------------------------------------------------
+
+    async def _follow(self, position: Task | str, on_waiting: OnWaiting) -> RunResult:
+        work = self._rows[int(str(position))]
+        try:
+            if work.entry.status == "pending":
+                started = self._starts[work.entry.position] = asyncio.get_running_loop().create_future()
+                self._has_changed.set()
+                work.entry = await started or work.entry
+            if work.entry.status in ("running", "waiting"):
+                work.is_started = True
+                await self._run_row(work, on_waiting)
+        finally:
+            del self._rows[work.entry.position]
+            self._has_changed.set()
+        return RunResult(str(position), success=True)
+
+    async def _run_row(self, work: _Work, on_waiting: OnWaiting) -> None:
+        try:
+            if work.entry.redo is not None:
+                work.entry = await apply_redo(self._coordinator, self._table, work.entry, self._budget)
+            elif work.entry.status == "waiting" and not work.entry.needs_decision:
+                work.entry = await self._table.update(work.entry.position, _resumed)
+            await self._execute(work, on_waiting)
+        except _OUTAGES:
+            raise
+        except AgentRaftError as error:
+            await self._record_error(work, error)
+
+    async def _execute(self, work: _Work, on_waiting: OnWaiting) -> None:
+        """Follow the run of a row until it ends or cannot continue, and record its waits and its result."""
+        entry, coordinator = work.entry, self._coordinator
+        task = None if entry.log_index or entry.generation else work.task
+        budget = None if task is None else self._budget.for_run(entry.held)
+
+        def note(wait: RunWait) -> None:
+            work.wait = wait
+            work.wake()
+
+        run_id, seen = self._table.run_id(entry), None
+        running = asyncio.create_task(coordinator.connection.run(run_id, task, budget, coordinator.on_event, note))
+        running.add_done_callback(work.wake)
+        try:
+            while not running.done():
+                work.woken = asyncio.get_running_loop().create_future()
+                if (wait := work.wait) is not None and await self._must_leave(run_id, wait):
+                    await _cancel(running)
+                    cause, reason = wait_text(wait.waits)
+                    is_blocked = wait.resume_at is None and not is_for_people(wait.waits)
+                    await self._record(work, status="waiting", cause=cause, reason=reason, is_blocked=is_blocked)
+                    return
+                if wait is not None and wait is not seen:
+                    seen = wait
+                    await self._record(work, **({} if wait.stop else {"status": "running"}))
+                    on_waiting(wait)
+                await work.woken
+        finally:
+            await _cancel(running)
+        result = running.result()
+        if result.status == "waiting" and not result.is_parked:
+            result.raise_for_error()
+        await self._record(work, status="waiting")
+
+    async def _must_leave(self, run_id: str, wait: RunWait) -> bool:
+        """Return True to stop following a run that needs a repair, waits for a deadline, or holds up a paused batch."""
+        is_stuck = wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
+        return is_stuck and run_id in await undecided(self._client.store, [run_id])
+
+    async def _record(self, work: _Work, **overrides: Any) -> None:
+        outcome = await read_outcome(self._client, self._table.run_id(work.entry))
+        work.entry = await self._table.update(work.entry.position, partial(applied, work.entry, outcome, **overrides))
+        self._has_changed.set()
+
+    async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
+        """Record that a row cannot be started, resumed or retried."""
+        position, (cause, reason) = work.entry.position, error_text(error)
+        if work.entry.redo is not None:
+            work.entry = await self._table.update(position, partial(_redo_failed, reason))
+            if work.entry.status in FINISHED:
+                return
+        try:
+            await self._record(work, status="waiting", cause=cause, reason=reason)
+        except (RunNotFound, RunExpired, LogCorrupted) as unreadable:
+            never_started = isinstance(unreadable, RunNotFound) and not work.entry.log_index
+            await self._table.update(
+                position, partial(_rejected, cause, reason) if never_started else partial(lost, unreadable, work.entry)
+            )
+
+    # --- watching the batch --------------------------------------------------------------------------------------------------
+
+    async def _watch(self) -> None:
+        progress_at, ended = time.monotonic(), self._head.ended
+        while True:
+            await asyncio.sleep(_TICK_S)
+            self._head = await self._table.head()
+            if self._head.pause is not None:
+                await self._release_parked()
+            elif self._head.ended != ended:
+                progress_at, ended = time.monotonic(), self._head.ended
+            elif time.monotonic() - progress_at > _BREAKER_COOLDOWNS * self._coordinator.compiled.policy.cooldown_s + _TICK_S:
+                await self._pause_if_breaker_stays_open()
+            if self._on_head is not None:
+                self._on_head(self._head)
+
+    async def _parked(self) -> tuple[list[_Work], bool]:
+        """Return the running rows whose runs are in a short or timed wait, and whether these are all."""
+        works = [work for work in self._rows.values() if work.is_started and work.entry.status == "running"]
+        metas = await self._client.store.metas([self._table.run_id(work.entry) for work in works])
+        parked = [work for work, meta in zip(works, metas, strict=True) if isinstance(meta, RunMeta) and meta.status == "parked"]
+        return parked, len(parked) == len(works)
+
+    async def _waits_of(self, work: _Work) -> tuple[Wait, ...]:
+        with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):  # the row's own task reports these
+            return (await self._client.logs.fold(self._table.run_id(work.entry))).parked or ()
+        return ()
+
+    async def _release_parked(self) -> None:
+        """Stop following the runs that wait, so that a paused batch returns."""
+        for work in (await self._parked())[0]:
+            if (waits := await self._waits_of(work)) and not is_for_people(waits):
+                work.wait = RunWait(waits, time.time(), None)
+                work.wake()
+
+    async def _pause_if_breaker_stays_open(self) -> None:
+        """A rejected probe uses no retry, so rows behind a breaker that never closes would wait forever."""
+        parked, are_all = await self._parked()
+        scopes = [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"] if parked and are_all else []
+        if scopes:
+            reason = f"The breaker of {scopes[0]} stays open because its attempts keep failing. Fix the cause and run the batch again."
+            self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
+
+
+async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[Entry]:
+    entries = []
+    for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
+        status: RowStatus = "failed" if row.task is None else "pending"
+        entry = Entry(transaction.head.size if old is None else old.position, row.id, row.key, row.content, status, row.cause, row.reason)
+        if old is None:
+            transaction.add(entry)
+        else:
+            if old.has_run or old.status == "cancelled":
+                entry = replace(old, input_changed=old.has_run and old.content != row.content)
+            transaction.put(entry)
+        entries.append(entry)
+    return entries
+
+
+def _mark_read(head: Head) -> None:
+    head.is_read, head.expected = True, None
+
+
+def _resumed(_: Head, entry: Entry) -> Entry | None:
+    return replace(entry, status="running") if entry.status == "waiting" else None
+
+
+def _unstarted(_: Head, entry: Entry) -> Entry | None:
+    return replace(entry, status="pending", limit=NOTHING) if entry.status == "running" and not entry.log_index else None
+
+
+def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
+    """Return a row whose run could not be created, for example because the cluster cannot import the pipeline."""
+    if entry.status != "running" or entry.log_index:
+        return None
+    new = replace(entry, status="pending", limit=NOTHING, cause=cause, reason=reason)
+    note_end(head, entry, new, is_blocked=True)
+    return new
+
+
+def _redo_failed(reason: str, _: Head, entry: Entry) -> Entry | None:
+    if entry.redo is None:
+        return None
+    status = entry.redo.status
+    limit = NOTHING if status in FINISHED else entry.limit
+    return replace(entry, status=status, redo=None, limit=limit, reason=f"The row cannot run again: {reason}")
+
+
+def _stop_following(wait: RunWait) -> None:
+    if wait.stop is not None:
+        wait.stop()
+
+
+async def _cancel(task: asyncio.Task[RunResult]) -> None:
+    if task.cancel():
+        await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,132 @@
+"""Writes the results of a batch to files. A file appears only when it is complete. Everything blocks."""
+
+from __future__ import annotations
+
+import csv
+import json
+import os
+import re
+import secrets
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+from agentraft_ray._locations import open_location
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._results import BatchRow
+from agentraft_ray.batch._schema import arrow_schema, arrow_table, column_names, concatenated, record_of
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.extras import require_extra
+
+__all__ = ["Exporter", "check_destination"]
+
+_SUFFIXES = (".parquet", ".jsonl", ".csv")
+_PART = re.compile(r"part-\d{5,}\.parquet")
+_MAX_PART_BYTES = 32 * 1024 * 1024
+_MAX_GROUP_BYTES = 4 * 1024 * 1024  # of a Parquet row group in memory
+
+
+def _suffix(destination: str | os.PathLike[str]) -> str:
+    """Return the suffix of a file, or "" for a directory."""
+    url = os.fspath(destination)
+    suffix = "" if url.endswith("/") or Path(url).is_dir() else Path(url).suffix.lower()
+    if suffix and suffix not in _SUFFIXES:
+        raise InvalidConfig(f"The output must end in {', '.join(_SUFFIXES)} or, for a directory of Parquet files, in /, got {url!r}.")
+    return suffix
+
+
+def check_destination(destination: str | os.PathLike[str]) -> None:
+    """Raise InvalidConfig or MissingExtra if results cannot be written there."""
+    if open_location(destination).url.startswith("s3://") or _suffix(destination) in ("", ".parquet"):
+        _suffix(destination)
+        require_extra("Exporting a batch to Parquet or S3", "batch")
+
+
+class Exporter:
+    """Writes one file, or numbered Parquet files in a directory. Either replaces an earlier export."""
+
+    def __init__(self, destination: str | os.PathLike[str], columns: Mapping[str, str]) -> None:
+        check_destination(destination)
+        self._columns = columns
+        self._suffix = _suffix(destination)
+        url = open_location(destination).url
+        folder, _, self._name = url.rpartition("/") if self._suffix else (url, "", "")
+        self._location = open_location(folder or "/")
+        self._is_local = not url.startswith("s3://")
+        self._staged: list[Path] = []
+        self._file: IO[Any] | None = None
+        self._parquet: Any = None
+        self._group: list[Any] = []
+
+    def write(self, rows: Sequence[BatchRow]) -> None:
+        """Append rows."""
+        file = self._file or self._start_file()
+        if self._parquet is not None:
+            self._group.append(arrow_table(rows, self._columns))
+            if sum(table.nbytes for table in self._group) >= _MAX_GROUP_BYTES:
+                self._write_group()
+            if not self._suffix and file.tell() >= _MAX_PART_BYTES:
+                self._end_file()
+            return
+        records = [json_value(record_of(row, self._columns)) for row in rows]
+        if self._suffix == ".jsonl":
+            file.writelines(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
+        else:
+            csv.writer(file).writerows(map(_csv_cell, record.values()) for record in records)
+
+    def _start_file(self) -> IO[Any]:
+        folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
+        folder.mkdir(parents=True, exist_ok=True)
+        path = folder / f".{secrets.token_hex(8)}.tmp"
+        path.touch(0o666 if self._is_local else 0o600, exist_ok=False)
+        self._staged.append(path)
+        if self._suffix in ("", ".parquet"):
+            from pyarrow import parquet  # noqa: PLC0415
+
+            self._file = path.open("wb")
+            self._parquet = parquet.ParquetWriter(self._file, arrow_schema(self._columns), compression="zstd")
+        else:
+            self._file = path.open("w", encoding="utf-8", newline="")
+            if self._suffix == ".csv":
+                csv.writer(self._file).writerow(column_names(self._columns))
+        return self._file
+
+    def _write_group(self) -> None:
+        if self._group:
+            self._parquet.write_table(concatenated(self._group))
+            self._group = []
+
+    def _end_file(self) -> None:
+        if self._parquet is not None:
+            self._write_group()
+            self._parquet.close()
+        if self._file is not None:
+            self._file.close()
+        self._file = self._parquet = None
+
+    def commit(self) -> None:
+        """Publish the files, and delete the remaining parts of an earlier export."""
+        if not self._staged:
+            self._start_file()
+        self._end_file()
+        names = [self._name or f"part-{number:05}.parquet" for number in range(len(self._staged))]
+        for name, path in zip(names, self._staged, strict=True):
+            if self._is_local:
+                path.replace(path.with_name(name))
+            else:
+                self._location.write(name, path.read_bytes())
+        for file in () if self._suffix else self._location.files():
+            if _PART.fullmatch(file.name) and file.name not in names:
+                self._location.delete(file.name)
+
+    def close(self) -> None:
+        """Delete the temporary files."""
+        self._group = []
+        self._end_file()
+        for path in self._staged:
+            path.unlink(missing_ok=True)
+
+
+def _csv_cell(value: Any) -> Any:
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, (list, dict, bool)) else value

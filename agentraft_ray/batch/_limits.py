@@ -1,0 +1,163 @@
+"""The rules that decide whether a row may start: the budget, the canary and the failure rate.
+
+They run inside transactions on the head of the batch, so they hold across processes and restarts.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.budget import UNPRICED
+from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray.batch._results import PauseKind
+from agentraft_ray.batch._table import NOTHING, Entry, Head, Settings, Usage
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["RowBudget", "admit", "note_end", "pause", "unpause"]
+
+_MIN_RECENT = 20
+_MAX_RECENT = 100
+_MAX_BLOCKED = 3  # as for a breaker, so that one bad row does not stop the others
+
+
+class RowBudget:
+    """The part of a batch's budget to set aside for each row of a pipeline.
+
+    If the cost of an attempt or a run is bounded, the amount is the row's worst case, and becomes the
+    budget of its run. Otherwise it is the largest cost of a row so far, which is only an estimate.
+    """
+
+    def __init__(self, settings: Settings, plan: Plan) -> None:
+        self._settings = settings
+        self._own = own = plan.policies.budget or BudgetSpec()
+        self._reserve = settings.reserve.cost() if settings.reserve != NOTHING else own.reserved
+        block, repeats = plan.spec.block, plan.spec.repeats
+        fewest = repeats * sum(step.vote_margin or 1 for step in block)
+        most = repeats * sum((1 + max(step.max_retries, step.max_errors or 0)) * (step.max_samples or 1) for step in block)
+        self._worst, self._clean = self._bound(most), self._bound(fewest)
+        self._bounds_tokens = settings.budget_tokens is not None and self._worst.tokens > 0
+        self._bounds_usd = settings.budget_usd is not None and self._worst.nano_usd > 0
+        self.is_estimated = (settings.budget_tokens is not None and not self._bounds_tokens) or (
+            settings.budget_usd is not None and not self._bounds_usd
+        )
+
+    def _bound(self, attempts: int) -> Usage:
+        tokens = min(filter(None, [attempts * self._reserve.tokens, self._own.tokens]), default=0)
+        usd = min(filter(None, [attempts * self._reserve.usd_at_least, self._own.usd]), default=0.0)
+        return Usage.of(Cost(tokens, usd))
+
+    def grant(self, head: Head, available: Usage) -> Usage | None:
+        """Return the amount to set aside for one more row, or None if too little is available."""
+        settings = self._settings
+        for bound in (self._worst,) if head.counts["running"] else (self._worst, self._clean):  # the last row gets all that is left
+            tokens = bound.tokens if self._bounds_tokens else head.largest.tokens
+            nano_usd = bound.nano_usd if self._bounds_usd else head.largest.nano_usd
+            lacks_tokens = settings.budget_tokens is not None and available.tokens < max(1, tokens)
+            lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, nano_usd)
+            if not lacks_tokens and not lacks_usd:
+                wanted = Usage(tokens, nano_usd) | self._worst
+                return Usage(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
+        return None
+
+    def for_run(self, granted: Usage, spent: Cost = FREE) -> Budget | None:
+        """Return the budget of a run that has `spent` so much, and may spend `granted` more."""
+        own = self._own
+        tokens, usd = own.tokens, own.usd
+        if self._bounds_tokens:
+            tokens = min(spent.tokens + granted.tokens, tokens or spent.tokens + granted.tokens)
+        if self._bounds_usd:  # a nanodollar more, so that rounding cannot reject the last attempt
+            limit = spent.usd_at_least + granted.usd + 1e-9
+            usd = min(limit, usd or limit)
+        if (own.attempts, tokens, usd, own.seconds) == (None, None, None, None) and own.reserved == FREE:
+            return None
+        return Budget(own.attempts, tokens, usd, own.seconds, self._reserve)
+
+
+def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait", "paused"]:
+    """Return the entry of a pending row as running, or the reason why it cannot start."""
+    settings, running = head.settings, head.counts["running"]
+    _check_canary(head)
+    if head.pause is not None:
+        return "paused"
+    if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
+        return "wait"
+    granted: Usage | None = NOTHING
+    if settings.budget_tokens is not None or settings.budget_usd is not None:
+        if budget.is_estimated and running > head.sampled:  # concurrency grows with the number of rows behind the estimate
+            return "wait"
+        total = Usage.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
+        granted = budget.grant(head, total - (head.charged + head.held - entry.held))
+    if granted is None:
+        if running:
+            return "wait"
+        pause(head, "budget", _budget_reason(head))
+        return "paused"
+    if head.canary_started is not None and settings.canary:
+        head.canary_started += 1
+    return replace(entry, status="running", limit=entry.charged + granted)
+
+
+def _budget_reason(head: Head) -> str:
+    settings, parts = head.settings, []
+    if settings.budget_tokens is not None:
+        parts.append(f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens")
+    if settings.budget_usd is not None:
+        parts.append(f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f}")
+    held = ", and more is set aside for waiting rows" if head.held != NOTHING else ""
+    return f"The budget does not cover another row: {' and '.join(parts)} are spent{held}. Run the batch again with a larger budget."
+
+
+def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
+    """Count a row that has stopped running, or has ended after a wait, and pause the batch if needed."""
+    head.ended += old.status == "running"
+    charged = new.charged - old.charged
+    head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
+    head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
+    has_failed = is_blocked or new.status == "failed"
+    if has_failed:
+        head.last_failure = new.reason
+    if has_failed or new.status == "succeeded" or new.needs_decision:
+        head.recent = (head.recent + bytes([has_failed]))[-max(_MAX_RECENT, head.settings.canary) :]
+        head.blocked = head.blocked + 1 if is_blocked else 0
+    recent = head.recent[-_MAX_RECENT:]
+    if head.blocked >= _MAX_BLOCKED:
+        pause(head, "blocked", f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch again: {new.reason}")
+    elif head.settings.budget_usd is not None and charged.unpriced:
+        pause(head, "budget", f"The cost of row {new.id!r:.100} is unknown. {UNPRICED}.")
+    elif head.canary_started is not None and head.settings.canary:
+        _check_canary(head)
+    elif len(recent) >= _MIN_RECENT and sum(recent) > head.settings.max_failure_rate * len(recent):
+        pause(head, "failure_rate", f"{sum(recent)} of the last {len(recent)} rows have failed. {_advice(head)}")
+
+
+def _check_canary(head: Head) -> None:
+    size = head.settings.canary
+    if head.canary_started is None or not 0 < size <= head.canary_started or head.counts["running"] or head.pause is not None:
+        return
+    failed = sum(head.recent)
+    if failed > head.settings.max_failure_rate * size:
+        pause(head, "canary", f"{failed} of the {size} rows of the canary have failed. {_advice(head)}")
+    else:  # rows that were interrupted or cancelled have shown nothing, so others take their places
+        head.canary_started = None if len(head.recent) >= size else len(head.recent)
+
+
+def _advice(head: Head) -> str:
+    return (
+        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it again. Last failure: {head.last_failure}"
+    )
+
+
+def pause(head: Head, kind: PauseKind, reason: str) -> None:
+    """Let no further row start. The first reason is kept."""
+    head.pause = head.pause or (kind, reason)
+
+
+def unpause(head: Head) -> None:
+    """Let rows start again. The failure rate is measured anew, and a failed canary is repeated."""
+    if head.pause is not None:
+        head.pause, head.recent, head.blocked = None, b"", 0
+        if head.canary_started is not None:
+            head.canary_started = 0

@@ -1,0 +1,180 @@
+"""Copies the state of runs from their logs into the rows of a batch. The log is the authority."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    Record,
+    StepCommitted,
+    Wait,
+    abbreviated,
+    in_words,
+    is_for_people,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._runtime.sanitize import plain_text
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._limits import note_end
+from agentraft_ray.batch._ports import ClientPort
+from agentraft_ray.batch._results import RowEffect
+from agentraft_ray.batch._table import NOTHING, BatchTable, Entry, Head, Usage
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
+from agentraft_ray.result import RunResult, add_actions, standing_of
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["FINISHED", "Outcome", "applied", "error_text", "lost", "read_outcome", "refresh", "wait_text"]
+
+FINISHED = ("succeeded", "failed", "cancelled")
+
+_MAX_OUTPUT_BYTES = 16 * 1024  # a larger output is read from the log or the archive
+_MAX_TEXT_CHARS = 2_000
+_MAX_READS = 32
+
+
+@dataclass
+class Outcome:
+    """The state of a run, without the cost and attempts that a fork shares with its origin."""
+
+    state: RunState
+    result: RunResult
+    cost: Usage
+    charged: Usage
+    attempts: int
+    output: bytes | None = field(repr=False)
+
+
+async def read_outcome(client: ClientPort, run_id: str) -> Outcome:
+    """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
+    shared: list[Cost] = [FREE, FREE]
+    attempts = 0
+
+    def note(state: RunState, record: Record) -> None:
+        nonlocal attempts
+        attempts += isinstance(record, StepCommitted | AttemptRejected | AttemptFailed)
+        if state.forked_from is not None and state.index <= state.forked_from[1]:
+            shared[:], attempts = (state.cost, state.charged), 0
+
+    state = await client.logs.fold(run_id, note)
+    result, outputs, last = standing_of(state), client.outputs_of(state, None), state.plan.size - 1
+    if state.may_have_actions:
+        add_actions(result, await outputs.actions())
+    output = (await outputs.fetch((last,)))[last] if result.success else None
+    cost, charged = Usage.of(state.cost) - Usage.of(shared[0]), Usage.of(state.charged) - Usage.of(shared[1])
+    return Outcome(state, result, cost, charged, attempts + len(state.proposed), output)
+
+
+def _entry_with(entry: Entry, outcome: Outcome) -> Entry:
+    state, result = outcome.state, outcome.result
+    cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
+    waits = state.parked or () if state.finished is None else ()
+    cause, reason = wait_text(waits) if waits else (_cause_of(result), result.error or "")
+    has_default = any(question.until for asked in state.questions.values() for question in asked.values())
+    return replace(
+        entry,
+        status=result.status,
+        cause=cause,
+        reason=_short(reason),
+        log_index=state.index,
+        attempts=attempts + outcome.attempts,
+        cost=cost + outcome.cost,
+        charged=charged + outcome.charged,
+        limit=entry.limit if state.finished is None else NOTHING,
+        effects=tuple(RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result)) for one in result.effects),
+        output=outcome.output if len(outcome.output or b"") <= _MAX_OUTPUT_BYTES else None,
+        needs_decision=bool(waits) and is_for_people(waits) and not has_default,
+    )
+
+
+def applied(run: Entry, outcome: Outcome, head: Head, entry: Entry, *, is_blocked: bool = False, **overrides: object) -> Entry | None:
+    """Return a row with the outcome of its run, unless the row reflects something newer.
+
+    Args:
+        run: The row at the time when the outcome was read.
+        is_blocked: Whether the run waits for a repair.
+        overrides: Fields that the caller knows better, if the run has not finished.
+    """
+    is_outdated = entry.generation != run.generation or entry.redo is not None or outcome.state.index < entry.log_index
+    if is_outdated:
+        return None
+    new = _entry_with(entry, outcome)
+    if new.status not in FINISHED:
+        new = replace(new, **overrides)
+    has_ended = new.status in FINISHED and (entry.status not in FINISHED or new.log_index > entry.log_index)
+    if has_ended or (entry.status == "running" and new.status == "waiting"):
+        note_end(head, entry, new, is_blocked=is_blocked and not has_ended)
+    return new
+
+
+def _cause_of(result: RunResult) -> str:
+    if result.status in ("succeeded", "running"):
+        return ""
+    error_type = result.error_fields.get("error_type")
+    return ":".join(filter(None, [result.error_kind, result.error_fields.get("step"), error_type and error_type.value]))
+
+
+def wait_text(waits: Sequence[Wait]) -> tuple[str, str]:
+    """Return the cause and the reason of a row that waits."""
+    return waits[0].summary[:200], _short(f"The run waits for {in_words(map(str, waits))}")
+
+
+def error_text(error: AgentRaftError) -> tuple[str, str]:
+    """Return the cause and the reason of a row that has met an error outside its run."""
+    return type(error).__name__, _short(f"{type(error).__name__}: {error}")
+
+
+def _short(text: str) -> str:
+    return abbreviated(plain_text(text), _MAX_TEXT_CHARS)
+
+
+def _json(value: object) -> str:
+    return _short(json.dumps(json_value(value), ensure_ascii=False))
+
+
+def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry | None:
+    """Return an unfinished row whose log has expired or cannot be read, as failed."""
+    if entry.generation != run.generation or entry.status in FINISHED or entry.redo is not None:
+        return None
+    cause, reason = error_text(error)
+    head.ended += entry.status == "running"
+    charged = entry.charged | entry.limit  # the cost is unknown, so the part of the budget that was set aside stays spent
+    return replace(entry, status="failed", cause=cause, reason=reason, charged=charged, log_index=max(1, entry.log_index))
+
+
+async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry]) -> None:
+    """Update the rows whose runs have changed, as after a decision while no process ran the batch."""
+    entries = [entry for entry in entries if entry.has_run and entry.redo is None]
+    metas = await client.store.metas([table.run_id(entry) for entry in entries])
+    reads = asyncio.Semaphore(_MAX_READS)
+
+    async def update(entry: Entry) -> None:
+        try:
+            async with reads:
+                outcome = await read_outcome(client, table.run_id(entry))
+        except (RunExpired, RunNotFound, LogCorrupted) as error:
+            await table.update(entry.position, partial(lost, error, entry))
+        else:
+            await table.update(entry.position, partial(applied, entry, outcome))
+
+    await asyncio.gather(*map(update, [entry for entry, meta in zip(entries, metas, strict=True) if _has_changed(entry, meta)]))
+
+
+def _has_changed(entry: Entry, meta: RunMeta | StoreError | None) -> bool:
+    if isinstance(meta, StoreError):
+        raise meta
+    if meta is None:  # the run is about to be created, or its tombstone has expired
+        return entry.status not in FINISHED and entry.log_index > 0
+    if meta.expired:
+        return entry.status not in FINISHED or meta.outcome != entry.status
+    if entry.status == "running":  # a short wait, as for a breaker, is part of running
+        return meta.status == "finished"
+    return meta.index != entry.log_index

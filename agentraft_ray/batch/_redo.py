@@ -1,0 +1,113 @@
+"""Applies a requested retry or fork to the run of a row. Every step is safe to repeat after a crash.
+
+A row has at most one run that can make progress: an unfinished run is cancelled before it is
+forked, and the fork inherits its effects and idempotency keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._runtime.compiled_pipeline import budget_spec
+from agentraft_ray._runtime.forking import first_step_to_run
+from agentraft_ray._runtime.run_log import is_partial
+from agentraft_ray.batch._limits import RowBudget
+from agentraft_ray.batch._outcomes import Outcome, applied, read_outcome
+from agentraft_ray.batch._ports import CoordinatorPort
+from agentraft_ray.batch._table import BatchTable, Entry, Head
+from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
+
+__all__ = ["apply_redo"]
+
+_POLL_S = 0.2
+_TIMEOUT_S = 120.0  # for a cancelled run to end, which includes the effects that are in flight
+_FORK_TRIES = 5
+
+
+async def apply_redo(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget) -> Entry:
+    """Reopen or fork the run of a row, and return the row without its request."""
+    redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
+    assert redo is not None
+    outcome = await read_outcome(client, table.run_id(entry))
+    state = outcome.state
+    step = redo.step or first_step_to_run(state, plan)
+    is_changed = state.plan.fingerprint != plan.fingerprint
+    is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None  # before a crash
+    if is_forked or (step and (redo.step or redo.discards or is_changed)):
+        return await _fork(coordinator, table, entry, budget, outcome)
+    if outcome.result.status in ("failed", "cancelled") and state.index <= entry.log_index:
+        limits = budget.for_run(entry.held, state.charged)
+        try:
+            await coordinator.reopen(state.run_id, budget=limits, by=redo.by, fresh=redo.fresh)
+        except AgentRaftError:
+            if (await client.logs.meta(state.run_id)).index <= state.index:  # otherwise another process has reopened it
+                raise
+    return await table.update(entry.position, lambda _, now: replace(now, redo=None) if now.generation == entry.generation else None)
+
+
+async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: Outcome) -> Entry:
+    redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
+    assert redo is not None
+    run_id, new_id = table.run_id(entry), table.run_id(entry, next_generation=True)
+    if origin.state.finished is None:
+        await _cancel(coordinator, run_id, redo.by)
+        origin = await read_outcome(client, run_id)
+    step = redo.step or first_step_to_run(origin.state, plan)
+    if step and redo.step and (changed := first_step_to_run(origin.state, plan)) and _is_before(plan, changed, step):
+        step = changed
+    if limits := budget.for_run(entry.held):  # enough for the whole pipeline, because a fork counts the shared steps too
+        plan = plan.within(budget_spec(limits))
+    is_forked = await _is_complete(coordinator, new_id)
+    if step and not is_forked:
+        for tries_left in reversed(range(_FORK_TRIES)):
+            try:
+                await client.fork(run_id, step, new_id=new_id, plan=plan)
+                break
+            except RunIdConflict:  # another process is copying the same fork
+                if not tries_left:
+                    raise
+                await asyncio.sleep(_POLL_S)
+
+    def switch(head: Head, now: Entry) -> Entry | None:
+        if now.generation != entry.generation:
+            return None
+        if not step and not is_forked:  # the run has succeeded before the cancellation arrived
+            return replace(now, redo=None)
+        scratch = replace(head)  # the origin has not ended as a row, so it must not count as one
+        last = applied(entry, origin, scratch, replace(now, redo=None)) or now
+        earlier = (last.cost, last.charged, last.attempts)
+        cleared = replace(last, cause="", reason="", output=None, needs_decision=False, redo=None, log_index=0)
+        return replace(cleared, status="running", generation=now.generation + 1, earlier=earlier, limit=last.charged + now.held)
+
+    return await table.update(entry.position, switch)
+
+
+def _is_before(plan: Plan, step: str, other: str) -> bool:
+    index = plan.index_of(other)
+    return index is not None and plan.index_of(step) in plan.ancestors(index)
+
+
+async def _is_complete(coordinator: CoordinatorPort, run_id: str) -> bool:
+    """Return True if a fork exists and was copied to its end."""
+    logs = coordinator.client.logs
+    meta = await logs.store.meta(run_id)
+    return meta is not None and not is_partial((await logs.first_record(run_id)).forked_from, meta)
+
+
+async def _cancel(coordinator: CoordinatorPort, run_id: str, by: str) -> None:
+    """Cancel a run and wait until it has ended."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_TIMEOUT_S):
+            while True:
+                await coordinator.client.cancel(
+                    run_id, by=by, command_id=f"batch-{(await coordinator.client.logs.meta(run_id)).token.epoch}"
+                )
+                await coordinator.connection.changed(run_id)
+                if await coordinator.client.has_ended(run_id):
+                    return
+                await asyncio.sleep(_POLL_S)
+    raise RunWaiting(f"Run {run_id} was cancelled but has not ended after {_TIMEOUT_S:.0f} s. Retry the row again.", run_id=run_id)

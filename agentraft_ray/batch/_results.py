@@ -1,0 +1,136 @@
+"""The values that a batch returns: its status and its rows."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, Literal, NamedTuple, get_args
+
+from agentraft_ray.checkpoint._codec import output_as_json
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import CallStatus
+
+__all__ = ["ROW_STATUSES", "BatchRow", "BatchState", "BatchStatus", "PauseKind", "RowEffect", "RowStatus"]
+
+RowStatus = Literal["pending", "running", "waiting", "succeeded", "failed", "cancelled"]
+BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
+PauseKind = Literal["budget", "failure_rate", "canary", "blocked", "manual"]
+
+ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
+
+
+class RowEffect(NamedTuple):
+    """An effect that a row has started. `arguments` and `result` are JSON text, cut at 2,000 characters."""
+
+    name: str
+    step: str
+    status: CallStatus
+    arguments: str
+    result: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchRow:
+    """The result of one input row.
+
+    Attributes:
+        id: The row's id as text, or None if it is missing. Without `id_column`, a digest of the row.
+        position: The row's index in the order in which the batch first read its input.
+        status: "waiting" means that the row needs a decision, a repair or another `Batch.run`.
+        cause: A short key by which to group rows that did not succeed, or "".
+        reason: Why the row failed or waits, or "".
+        attempts: The number of attempts at all steps, including retries of the row.
+        cost: The cost of the row, including its retries.
+        effects: The effects that the row has started, whatever its status.
+        output: The output of the last step if the row has succeeded, otherwise None.
+        run_id: The row's current run, or None if it has not started or is invalid.
+        input_changed: Whether the latest input has other content under this id. The result
+            belongs to the earlier content.
+        inputs: The inputs of the row's task, if they were requested and its log still exists.
+    """
+
+    id: str | None
+    position: int
+    status: RowStatus
+    cause: str = ""
+    reason: str = ""
+    attempts: int = 0
+    cost: Cost = FREE
+    effects: tuple[RowEffect, ...] = ()
+    output: Any = None
+    run_id: str | None = None
+    input_changed: bool = False
+    inputs: Any = field(default=None, repr=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the row as plain data for JSON."""
+        return {one.name: getattr(self, one.name) for one in fields(self)} | {
+            "cost": _cost_dict(self.cost),
+            "effects": [effect._asdict() for effect in self.effects],
+            "output": output_as_json(self.output),
+            "inputs": output_as_json(self.inputs),
+        }
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BatchStatus:
+    """The progress of a batch.
+
+    Attributes:
+        name: The name of the batch.
+        pipeline: The name of the pipeline that ran it last.
+        state: "running" while a process runs it. "paused" after a limit or `Batch.pause` stopped
+            it. "interrupted" if rows remain and no process runs it. "waiting" if only waiting rows
+            remain. Otherwise "finished", even if rows have failed.
+        pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
+            continue without a repair, such as a valid API key.
+        reason: Why the batch is paused, or "".
+        total: The number of rows, or None until an input of unknown length has been read.
+        pending: The number of rows that have not started, as far as they are known.
+        running: The number of rows in progress.
+        waiting: The number of rows that need a decision, a repair or another `Batch.run`.
+        succeeded: The number of rows that have succeeded.
+        failed: The number of rows that have failed, including invalid rows.
+        cancelled: The number of rows that were cancelled.
+        input_changed: The number of rows whose content has changed since they ran.
+        cost: The cost so far. A row in progress is counted when it ends or waits.
+        budget_tokens: The budget in tokens, or None.
+        budget_usd: The budget in US dollars, or None.
+        rows_per_s: The rate at which rows have ended since the batch was last started.
+        eta_s: The estimated seconds until a running batch ends, or None.
+        created_at: When the batch was created, in seconds since the epoch.
+        updated_at: When it last changed, in seconds since the epoch.
+    """
+
+    name: str
+    pipeline: str
+    state: BatchState
+    pause_kind: PauseKind | None
+    reason: str
+    total: int | None
+    pending: int
+    running: int
+    waiting: int
+    succeeded: int
+    failed: int
+    cancelled: int
+    input_changed: int
+    cost: Cost
+    budget_tokens: int | None
+    budget_usd: float | None
+    rows_per_s: float
+    eta_s: float | None
+    created_at: float
+    updated_at: float
+
+    @property
+    def done(self) -> int:
+        """The number of rows that have succeeded, failed or been cancelled."""
+        return self.succeeded + self.failed + self.cancelled
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the status as plain data for JSON."""
+        return asdict(self) | {"cost": _cost_dict(self.cost), "done": self.done}
+
+
+def _cost_dict(cost: Cost) -> dict[str, Any]:
+    return {"tokens": cost.tokens, "usd": cost.usd, "usd_at_least": cost.usd_at_least, "seconds": cost.seconds}

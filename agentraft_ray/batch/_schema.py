@@ -1,0 +1,177 @@
+"""The one schema of a batch's results.
+
+The typed output columns are stored with the batch as a map from field names to type names, so that a
+process without the pipeline exports the same schema.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import decimal
+import enum
+import json
+import typing
+import uuid
+from collections import abc
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_typed_dict
+from agentraft_ray._values.instances import is_data_class, json_value
+from agentraft_ray.batch._results import BatchRow, RowEffect
+from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.extras import importing_extra
+
+__all__ = ["arrow_schema", "arrow_table", "column_names", "columns_of", "concatenated", "data_frame", "merged", "record_of"]
+
+_OUTPUT = ""  # stands for the whole output among the fields
+_TYPES: dict[type, str] = {
+    bool: "bool",
+    int: "int",
+    float: "float",
+    str: "text",
+    bytes: "bytes",
+    dt.datetime: "timestamp",
+    dt.date: "date",
+    decimal.Decimal: "text",  # an annotation has no precision and scale, and a float would lose digits
+    uuid.UUID: "text",
+}
+_FIXED = {
+    "id": "text",
+    "position": "int",
+    "status": "text",
+    "cause": "text",
+    "reason": "text",
+    "attempts": "int",
+    "tokens": "int",
+    "usd": "float",
+    "seconds": "float",
+    "effects": "list:effect",
+    "run_id": "text",
+    "input_changed": "bool",
+    "output": "text",
+}
+
+
+def columns_of(annotation: Any) -> dict[str, str]:
+    """Return the output columns for the return annotation of a step."""
+    kind = _required(annotation)
+    columns = {_OUTPUT: "text" if kind is str else "json"}
+    if isinstance(kind, type) and (is_data_class(kind) or is_typed_dict(kind)):
+        columns |= {name: _type_name(one) for name, one in classes_within(kind, {})[0][kind].items()}
+    return columns
+
+
+def merged(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return columns that hold the outputs of two pipelines."""
+    return {**old, **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()}}
+
+
+def _required(annotation: Any) -> Any:
+    """Return `X` for `X | None`."""
+    annotation = bare(annotation)
+    options = [one for one in typing.get_args(annotation) if one is not type(None)]
+    return bare(options[0]) if typing.get_origin(annotation) in UNIONS and len(options) == 1 else annotation
+
+
+def _type_name(annotation: Any) -> str:
+    kind = _required(annotation)
+    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
+        values = [one.value if isinstance(one, enum.Enum) else one for one in (arguments or kind) if one is not None]
+        names = {_TYPES.get(type(value), "json") for value in values}
+        return names.pop() if len(names) == 1 else "json"
+    if (origin in (list, abc.Sequence) and arguments) or (origin is tuple and arguments[1:] == (...,)):
+        inner = _type_name(arguments[0])
+        return "json" if inner == "json" else f"list:{inner}"
+    return _TYPES.get(kind, "json") if isinstance(kind, type) else "json"
+
+
+def _all_columns(columns: Mapping[str, str]) -> dict[str, str]:
+    return _FIXED | {f"output_{name}": kind for name, kind in columns.items() if name != _OUTPUT}
+
+
+def column_names(columns: Mapping[str, str]) -> list[str]:
+    """Return the names of all columns."""
+    return list(_all_columns(columns))
+
+
+def record_of(row: BatchRow, columns: Mapping[str, str]) -> dict[str, Any]:
+    """Return a row in the schema. A field that is missing or has another type is None."""
+    output = decode_output(encode_output(row.output))  # as plain data
+    text = output if columns.get(_OUTPUT) == "text" and isinstance(output, str) else _json(output)
+    is_null = row.status != "succeeded" or (output is None and columns.get(_OUTPUT) == "text")
+    fields = output if isinstance(output, dict) else dict(zip(list(columns)[1:], output, strict=False)) if type(output) is tuple else {}
+    return {
+        "id": row.id,
+        "position": row.position,
+        "status": row.status,
+        "cause": row.cause or None,
+        "reason": row.reason or None,
+        "attempts": row.attempts,
+        "tokens": row.cost.tokens,
+        "usd": row.cost.usd,
+        "seconds": row.cost.seconds,
+        "effects": [effect._asdict() for effect in row.effects],
+        "run_id": row.run_id,
+        "input_changed": row.input_changed,
+        "output": None if is_null else text,
+        **{f"output_{name}": _converted(fields.get(name), kind) for name, kind in columns.items() if name != _OUTPUT},
+    }
+
+
+def _json(value: Any) -> str:
+    return json.dumps(json_value(value), ensure_ascii=False)
+
+
+def _converted(value: Any, kind: str) -> Any:
+    if value is None:
+        return None
+    if kind == "json":
+        return _json(value)
+    if kind.startswith("list:"):
+        return [_converted(item, kind.removeprefix("list:")) for item in value] if isinstance(value, (list, tuple)) else None
+    if kind == "float" and type(value) is int:
+        return float(value) if abs(value) < 2**1023 else None
+    if _TYPES.get(type(value)) != kind or (kind == "int" and not -(2**63) <= value < 2**63):
+        return None
+    return str(value) if kind == "text" else value
+
+
+def _pyarrow() -> Any:
+    with importing_extra("An Arrow, pandas or Parquet table of results", "batch"):
+        import pyarrow  # noqa: ICN001, PLC0415
+    return pyarrow
+
+
+def _arrow_type(kind: str) -> Any:
+    pa = _pyarrow()
+    if kind.startswith("list:"):
+        return pa.list_(_arrow_type(kind.removeprefix("list:")))
+    if kind == "effect":
+        return pa.struct([(name, pa.string()) for name in RowEffect._fields])
+    types = {"bool": pa.bool_(), "int": pa.int64(), "float": pa.float64(), "bytes": pa.binary(), "date": pa.date32()}
+    return pa.timestamp("us", "UTC") if kind == "timestamp" else types.get(kind, pa.string())
+
+
+def arrow_schema(columns: Mapping[str, str]) -> Any:
+    """Return the `pyarrow.Schema` of the results."""
+    return _pyarrow().schema([(name, _arrow_type(kind)) for name, kind in _all_columns(columns).items()])
+
+
+def arrow_table(rows: Sequence[BatchRow], columns: Mapping[str, str]) -> Any:
+    """Return rows as a `pyarrow.Table`."""
+    return _pyarrow().Table.from_pylist([record_of(row, columns) for row in rows], arrow_schema(columns))
+
+
+def concatenated(tables: Sequence[Any]) -> Any:
+    """Return one `pyarrow.Table` with the rows of several."""
+    return _pyarrow().concat_tables(tables)
+
+
+def data_frame(table: Any) -> Any:
+    """Convert a table to pandas, which by default turns integers into floats if one is null."""
+    import pandas as pd  # noqa: PLC0415
+
+    pa = _pyarrow()
+    return table.to_pandas(types_mapper={pa.int64(): pd.Int64Dtype(), pa.bool_(): pd.BooleanDtype()}.get)

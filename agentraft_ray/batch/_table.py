@@ -1,0 +1,463 @@
+"""A batch in the store: one table with a head, an entry for each row, and two indexes.
+
+| field | value |
+|---|---|
+| `head` | the settings and counters |
+| `r<position>` | the entry of a row |
+| `k<key>` | the position of the row with this key |
+| `s<page>` | the statuses of 1,024 rows, one byte each |
+
+Every change is an optimistic transaction on the whole table. The counters are sums over the
+entries and change only with them, so a change that is applied twice counts once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+import re
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from typing import Any, TypeVar
+
+import msgspec
+
+from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowEffect, RowStatus
+from agentraft_ray.errors import BatchNotFound, InvalidConfig
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import Cost
+
+__all__ = [
+    "CHUNK_ROWS",
+    "NOTHING",
+    "BatchTable",
+    "Change",
+    "Entry",
+    "Head",
+    "Redo",
+    "Settings",
+    "Transaction",
+    "Usage",
+    "batch_names",
+    "checked_settings",
+]
+
+T = TypeVar("T")
+
+CHUNK_ROWS = 256  # rows in one read or transaction
+_PAGE_ROWS = 1_024
+_PAGES_PER_READ = 64
+_MAX_BACKOFF_S = 0.05
+_NANO = 10**9
+_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_REGISTRY = "batches"
+
+
+class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An amount in integers, so that sums stay exact. `unpriced` is positive if a price is unknown."""
+
+    tokens: int = 0
+    nano_usd: int = 0
+    milliseconds: int = 0
+    unpriced: int = 0
+
+    @classmethod
+    def of(cls, cost: Cost) -> Usage:
+        return cls(cost.tokens, round(cost.usd_at_least * _NANO), round(cost.seconds * 1000), int(cost.usd is None))
+
+    @property
+    def usd(self) -> float:
+        return self.nano_usd / _NANO
+
+    def cost(self) -> Cost:
+        return Cost.of(self.tokens, None if self.unpriced else self.usd, self.milliseconds / 1000, self.usd)
+
+    def __add__(self, other: Usage) -> Usage:
+        return self._with(other, int.__add__)
+
+    def __sub__(self, other: Usage) -> Usage:
+        return self._with(other, lambda own, part: max(0, own - part))
+
+    def __or__(self, other: Usage) -> Usage:
+        """Return the larger amount of each resource."""
+        return self._with(other, max)
+
+    def _with(self, other: Usage, combine: Callable[[int, int], int]) -> Usage:
+        return Usage(*map(combine, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+
+
+NOTHING = Usage()
+
+
+class Settings(msgspec.Struct, frozen=True):
+    """The stored arguments of `Coordinator.batch`."""
+
+    id_column: str | None = None
+    goal: str | None = None
+    budget_tokens: int | None = None
+    budget_usd: float | None = None
+    reserve: Usage = NOTHING
+    max_concurrency: int = 100
+    max_failure_rate: float = 0.5
+    canary: int = 0
+
+
+def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
+    """Return the fields of `Settings` that were given. Raises InvalidConfig."""
+    rules: dict[str, tuple[str, Callable[[Any], bool]]] = {
+        "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
+        "goal": ("a string", lambda value: isinstance(value, str)),
+        "max_concurrency": ("a positive integer", lambda value: type(value) is int and value > 0),
+        "max_failure_rate": ("a number from 0 to 1", lambda value: isinstance(value, (int, float)) and 0 <= value <= 1),
+        "canary": ("a non-negative integer", lambda value: type(value) is int and value >= 0),
+    }
+    settings: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    for name, value in settings.items():
+        requirement, is_valid = rules[name]
+        if not is_valid(value):
+            raise InvalidConfig(f"{name} must be {requirement}, got {value!r:.100}.")
+    if budget is None:
+        return settings
+    if not isinstance(budget, Budget) or budget.attempts is not None or budget.seconds is not None:
+        raise InvalidConfig(f"The budget of a batch must be a Budget in tokens or usd, got {budget!r}. Limit each row with wrap(budget=).")
+    if not all(math.isfinite(limit or 0) for limit in (budget.tokens, budget.usd)):
+        raise InvalidConfig(f"The budget of a batch must be finite, got {budget!r}. Use Budget() for no limit.")
+    tokens = None if budget.tokens is None else int(budget.tokens)
+    return settings | {"budget_tokens": tokens, "budget_usd": budget.usd, "reserve": Usage.of(budget.reserve)}
+
+
+class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A retry or fork that was requested and has not been applied to the row's run.
+
+    Attributes:
+        status: The status of the row before the request.
+        step: The step to fork at, or "" to choose it.
+        discards: Whether to discard an output or question that waits for a human.
+    """
+
+    status: RowStatus
+    step: str = ""
+    discards: bool = False
+    fresh: bool = False
+    by: str = ""
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One row. See `BatchRow` for the public fields.
+
+    Attributes:
+        key: A salted digest of the row's identity.
+        content: A salted digest of its goal and inputs.
+        generation: The number of forks. Each generation has its own run.
+        log_index: The length of the run's log that this entry reflects, or 0.
+        charged: The spending that counts against the budget.
+        limit: The amount that `charged` may reach while the run is unfinished.
+        earlier: The cost, charge and attempts of earlier generations.
+        output: The encoded output, or None if there is none or it is only in the log.
+        needs_decision: Whether only a human's decision can continue the run.
+    """
+
+    position: int
+    id: str | None
+    key: str
+    content: bytes
+    status: RowStatus = "pending"
+    cause: str = ""
+    reason: str = ""
+    generation: int = 0
+    log_index: int = 0
+    attempts: int = 0
+    cost: Usage = NOTHING
+    charged: Usage = NOTHING
+    limit: Usage = NOTHING
+    earlier: tuple[Usage, Usage, int] | None = None
+    effects: tuple[RowEffect, ...] = ()
+    output: bytes | None = None
+    needs_decision: bool = False
+    input_changed: bool = False
+    redo: Redo | None = None
+
+    @property
+    def held(self) -> Usage:
+        """The part of the budget that is set aside for this row and not spent yet."""
+        return self.limit - self.charged
+
+    @property
+    def has_run(self) -> bool:
+        """Whether a run may exist. Rows that are invalid or have never started have none."""
+        return self.log_index > 0 or self.generation > 0 or self.status in ("running", "waiting")
+
+
+class Head(msgspec.Struct):
+    """The settings and counters of a batch.
+
+    Attributes:
+        salt: Makes the keys and run ids of this batch unique, and hides the row ids.
+        columns: The typed output columns; see `_schema`.
+        expected: The length of the input that is being read, if it is known.
+        is_read: False from the start of reading an input until its end.
+        drivers: The leases of the processes that last ran the batch.
+        started: The time at which the batch was last started, and `ended` at that time.
+        ended: How often a row has stopped running.
+        largest: The largest charge of a row.
+        sampled: The number of rows that have succeeded or were charged.
+        recent: Whether each of the latest rows has failed, as bytes 0 and 1.
+        blocked: The number of consecutive rows that need a repair.
+        canary_started: The number of rows of the canary that have started, or None once it passed.
+    """
+
+    salt: bytes
+    created_at: float
+    updated_at: float = 0.0
+    settings: Settings = Settings()
+    pipeline: str = ""
+    columns: dict[str, str] = {}
+    size: int = 0
+    expected: int | None = None
+    is_read: bool = True
+    counts: dict[RowStatus, int] = msgspec.field(default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0))
+    input_changed: int = 0
+    cost: Usage = NOTHING
+    charged: Usage = NOTHING
+    held: Usage = NOTHING
+    drivers: tuple[str, ...] = ()
+    started: tuple[float, int] = (0.0, 0)
+    ended: int = 0
+    pause: tuple[PauseKind, str] | None = None
+    largest: Usage = NOTHING
+    sampled: int = 0
+    recent: bytes = b""
+    last_failure: str = ""
+    blocked: int = 0
+    canary_started: int | None = 0
+
+
+Change = Callable[[Head, Entry], Entry | None]
+"""Returns the new entry of a row, or None to leave it. It may modify the head, and may be called again."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_head = msgspec.msgpack.Decoder(Head).decode
+_decode_entry = msgspec.msgpack.Decoder(Entry).decode
+_decode_position = msgspec.msgpack.Decoder(int).decode
+
+
+class Transaction:
+    """The head of a batch and the rows that have been loaded, with the changes to write."""
+
+    def __init__(self, table: BatchTable, head: Head, values: dict[str, bytes]) -> None:
+        self.head = head
+        self.writes: dict[str, bytes] = {}
+        self._table = table
+        self._values = values
+
+    async def find(self, keys: Sequence[str]) -> list[Entry | None]:
+        """Return the rows with these keys, and prepare to `add` those that are missing."""
+        await self._load([f"k{key}" for key in keys] + [_page_of(self.head.size)])
+        found = [self._values.get(f"k{key}") for key in keys]
+        positions = [None if data is None else _decode_position(data) for data in found]
+        await self._load(_fields_of(position for position in positions if position is not None))
+        return [None if position is None else self.get(position) for position in positions]
+
+    async def _load(self, fields: Sequence[str]) -> None:
+        if missing := [field for field in fields if field not in self._values]:
+            self._values |= (await self._table.read(missing))[1]
+
+    def get(self, position: int) -> Entry:
+        """Return a row that was loaded."""
+        return _decode_entry(self._values[f"r{position}"])
+
+    def add(self, entry: Entry) -> None:
+        """Append a row, whose position must be `head.size`."""
+        self.head.size += 1
+        self._set(f"k{entry.key}", _encode(entry.position))
+        self._store(entry)
+
+    def put(self, entry: Entry) -> None:
+        """Replace a row that was loaded."""
+        head, old = self.head, self.get(entry.position)
+        if entry != old:
+            head.counts[old.status] -= 1
+            head.input_changed -= old.input_changed
+            head.cost, head.charged, head.held = head.cost - old.cost, head.charged - old.charged, head.held - old.held
+            self._store(entry)
+
+    def _store(self, entry: Entry) -> None:
+        head = self.head
+        head.counts[entry.status] += 1
+        head.input_changed += entry.input_changed
+        head.cost, head.charged, head.held = head.cost + entry.cost, head.charged + entry.charged, head.held + entry.held
+        page, offset = self._values.get(_page_of(entry.position), b""), entry.position % _PAGE_ROWS
+        self._set(_page_of(entry.position), page[:offset] + bytes([ROW_STATUSES.index(entry.status)]) + page[offset + 1 :])
+        self._set(f"r{entry.position}", _encode(entry))
+
+    def _set(self, field: str, value: bytes) -> None:
+        self._values[field] = self.writes[field] = value
+
+
+class BatchTable:
+    """The stored form of one batch. Values are encrypted as the logs are. Use it on one event loop."""
+
+    def __init__(self, logs: RunLogs, name: str) -> None:
+        if not isinstance(name, str) or not _NAME.fullmatch(name):
+            raise InvalidConfig(f"The name of a batch must be 1 to 64 letters, digits, '_' and '-', got {name!r:.100}.")
+        self.name = name
+        self._logs = logs
+        self._stored_as = f"batch.{name}"
+        self._lock = asyncio.Lock()
+        self._queue: list[tuple[int, Change, asyncio.Future[Entry]]] = []
+        self._writer: asyncio.Task[None] | None = None
+
+    def run_id(self, entry: Entry, *, next_generation: bool = False) -> str:
+        """Return the id of a row's run."""
+        generation = entry.generation + next_generation
+        return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
+
+    # --- reading -------------------------------------------------------------------------------------------------------------
+
+    async def read(self, fields: Sequence[str]) -> tuple[bytes, dict[str, bytes]]:
+        """Return the version of the table and those of the fields that exist."""
+        version, values = await self._logs.store.read_table(self._stored_as, fields)
+        pairs, decrypt = zip(fields, values, strict=True), self._logs.cipher.decrypt_blob
+        return version, {field: decrypt(self._stored_as, field.encode(), data) for field, data in pairs if data is not None}
+
+    async def head(self) -> Head:
+        """Return the head. Raises BatchNotFound."""
+        return self._head_in((await self.read(["head"]))[1])
+
+    def _head_in(self, values: dict[str, bytes]) -> Head:
+        if "head" not in values:
+            raise BatchNotFound(f"The store has no batch {self.name!r}. A batch is created when it first runs.", batch=self.name)
+        return _decode_head(values["head"])
+
+    async def entries(self, positions: Sequence[int]) -> list[Entry]:
+        """Return the rows at those of the positions that exist."""
+        return list(map(_decode_entry, (await self.read([f"r{position}" for position in positions]))[1].values()))
+
+    async def positions_of(self, keys: Sequence[str]) -> list[int]:
+        """Return the positions of those of the keys that exist."""
+        return list(map(_decode_position, (await self.read([f"k{key}" for key in keys]))[1].values()))
+
+    async def scan(self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0) -> AsyncIterator[list[Entry]]:
+        """Yield the rows with these statuses in order, a chunk at a time, from a position on."""
+        head, positions = await self.head(), list[int]()
+        codes = {ROW_STATUSES.index(status) for status in statuses}
+        firsts = range(start - start % _PAGE_ROWS, head.size if any(head.counts[status] for status in statuses) else 0, _PAGE_ROWS)
+        for at in range(0, len(firsts), _PAGES_PER_READ):
+            part = firsts[at : at + _PAGES_PER_READ]
+            _, pages = await self.read(list(map(_page_of, part)))
+            for first in part:
+                page = pages.get(_page_of(first), b"")
+                if not codes.isdisjoint(page):
+                    positions += [position for position, code in enumerate(page, first) if code in codes and position >= start]
+                while positions and (len(positions) >= CHUNK_ROWS or first == firsts[-1]):
+                    entries, positions = await self.entries(positions[:CHUNK_ROWS]), positions[CHUNK_ROWS:]
+                    yield [entry for entry in entries if entry.status in statuses]
+                    await asyncio.sleep(0)  # a store in memory never yields
+
+    # --- writing -------------------------------------------------------------------------------------------------------------
+
+    async def create(self) -> None:
+        """Create the batch unless it exists."""
+        await _change_registry(self._logs, lambda names: names if self.name in names else [*names, self.name])
+        await self._write(b"", {"head": _encode(Head(secrets.token_bytes(16), time.time()))})
+
+    async def delete(self) -> None:
+        """Delete the batch."""
+        await self._logs.store.delete_table(self._stored_as)
+        await _change_registry(self._logs, lambda names: [name for name in names if name != self.name])
+
+    async def transact(self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()) -> T:
+        """Load the head and some rows, call `work`, and write its changes. Repeat after a conflict."""
+        fields, backoff_s = ["head", *_fields_of(positions)], _MAX_BACKOFF_S / 16
+        async with self._lock:
+            while True:  # a conflict means that another writer has made progress
+                version, values = await self.read(fields)
+                transaction = Transaction(self, self._head_in(values), values)
+                result = await work(transaction)
+                if not transaction.writes and _encode(transaction.head) == values["head"]:
+                    return result
+                transaction.head.updated_at = time.time()
+                if await self._write(version, transaction.writes | {"head": _encode(transaction.head)}):
+                    return result
+                await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - jitter
+                backoff_s = min(_MAX_BACKOFF_S, 2 * backoff_s)
+
+    async def _write(self, expected: bytes, values: dict[str, bytes]) -> bool:
+        encrypt = self._logs.cipher.encrypt_blob
+        stored = {field: encrypt(self._stored_as, field.encode(), data) for field, data in values.items()}
+        return await self._logs.store.write_table(self._stored_as, expected, secrets.token_bytes(12), stored)
+
+    async def change_head(self, change: Callable[[Head], None]) -> Head:
+        """Modify the head, and return it."""
+
+        async def work(transaction: Transaction) -> Head:
+            change(transaction.head)
+            return transaction.head
+
+        return await self.transact(work)
+
+    async def update(self, position: int, change: Change) -> Entry:
+        """Change one row and return its entry. Concurrent calls share a transaction."""
+        future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
+        self._queue.append((position, change, future))
+        if self._writer is None or self._writer.done():
+            self._writer = asyncio.create_task(self._write_queued())
+        return await future
+
+    async def flush(self) -> None:
+        """Wait for the queued changes, including those whose callers were cancelled."""
+        if self._writer is not None:
+            await asyncio.wait([self._writer])
+
+    async def _write_queued(self) -> None:
+        while self._queue:
+            queued, self._queue = self._queue[:CHUNK_ROWS], self._queue[CHUNK_ROWS:]
+            try:
+                entries = await self.update_many([(position, change) for position, change, _ in queued])
+            except Exception as error:  # noqa: BLE001 - raised to the callers
+                queued, self._queue = queued + self._queue, []
+                for _, _, future in queued:
+                    if not future.done():
+                        future.set_exception(error)
+                return
+            for (_, _, future), entry in zip(queued, entries, strict=True):
+                if not future.done():
+                    future.set_result(entry)
+
+    async def update_many(self, changes: Sequence[tuple[int, Change]]) -> list[Entry]:
+        """Change rows in one transaction, and return their entries."""
+
+        async def work(transaction: Transaction) -> list[Entry]:
+            entries = []
+            for position, change in changes:
+                old = transaction.get(position)
+                entries.append(change(transaction.head, old) or old)
+                transaction.put(entries[-1])
+            return entries
+
+        return await self.transact(work, [position for position, _ in changes]) if changes else []
+
+
+def _page_of(position: int) -> str:
+    return f"s{position // _PAGE_ROWS}"
+
+
+def _fields_of(positions: Iterable[int]) -> list[str]:
+    return list(dict.fromkeys(field for position in positions for field in (f"r{position}", _page_of(position))))
+
+
+async def batch_names(logs: RunLogs) -> list[str]:
+    """Return the names of all batches, oldest first. Names are not encrypted: run ids contain them."""
+    _, [names] = await logs.store.read_table(_REGISTRY, ["names"])
+    return (names or b"").decode().split()
+
+
+async def _change_registry(logs: RunLogs, change: Callable[[list[str]], list[str]]) -> None:
+    while True:
+        version, [stored] = await logs.store.read_table(_REGISTRY, ["names"])
+        names = " ".join(change((stored or b"").decode().split())).encode()
+        if names == stored or await logs.store.write_table(_REGISTRY, version, secrets.token_bytes(12), {"names": names}):
+            return

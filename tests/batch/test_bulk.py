@@ -1,0 +1,152 @@
+"""Retry, fork, cancel and approve by filter."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
+from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+
+@pytest.mark.parametrize("version", ["", "-v2"])
+async def test_retry_keeps_unchanged_steps_and_effects(version: str) -> None:
+    shop = Shop()
+    shop.failing = {"1", "2"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, [*tickets(3), {"id": None}])
+        await batch.run()
+        shop.failing = {"2"}
+        status = await batch.retry(pipeline=shop.pipeline(version))
+        assert (status.succeeded, status.failed) == (2, 2)
+        shop.failing = set()
+        await batch.retry()
+        rows = await batch.rows(limit=3)
+    assert [row.output.text for row in rows] == ["Refunded 0", f"Refunded 1{version}", f"Refunded 2{version}"]
+    assert [(row.attempts, len(row.effects)) for row in rows] == [(2, 1), (3, 1), (4, 1)]
+    assert shop.count("look_up") == 3
+    assert set(shop.refunds.values()) == {1}
+
+
+@pytest.mark.parametrize("version", ["", "-v2"])
+async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps(needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        old = [str(row.run_id) for row in await batch.rows()]
+        status = await batch.retry(status="waiting", pipeline=shop.pipeline(version, needs_approval=True))
+        assert (status.waiting, shop.count("reply")) == (2, 4)
+        assert [(await coordinator.result(run_id)).status for run_id in old] == ["cancelled"] * 2
+        assert await batch.approve(ids=[1], by="ann") == 1
+        await batch.run()
+        assert [row.output and row.output.text for row in await batch.rows()] == [None, f"Refunded 1{version}"]
+    assert set(shop.refunds.values()) == {1}
+
+
+async def test_fork_counts_shared_cost_once() -> None:
+    def paid(name: str, version: str = "") -> Step:
+        def step(ctx: Any) -> str:
+            ctx.spend(tokens=10)
+            return name + version
+
+        return Step(name, step, version=version)
+
+    async with coordinator_of(paid("a"), paid("b"), paid("c")) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        assert (await batch.retry(status="succeeded")).cost.tokens == 30
+        assert (await batch.fork("c")).cost.tokens == 40
+        changed = Pipeline([paid("a"), paid("b", "2"), paid("c")], "shop")
+        assert (await batch.fork("c", pipeline=changed)).cost.tokens == 60
+        with pytest.raises(InvalidConfig, match="got 'd'"):
+            await batch.fork("d")
+
+
+async def test_interrupted_retry_is_completed_by_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps(needs_approval=True)) as coordinator:
+        batch, fork = batch_of(coordinator, tickets(1)), coordinator.client.fork
+        await batch.run()
+
+        async def fork_and_fail(*args: Any, **kwargs: Any) -> str:
+            await fork(*args, **kwargs)
+            raise StoreUnavailable("lost")
+
+        with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
+            patch.setattr(coordinator.client, "fork", fork_and_fail)
+            await batch.retry(status="waiting")
+        assert (await batch.run()).waiting == 1
+        assert len(await coordinator.client.store.open_runs()) == 1
+    assert (shop.count("reply"), shop.refunds) == (2, {"0": 1})
+
+
+async def test_client_marks_rows_for_the_next_run() -> None:
+    shop = Shop()
+    shop.failing = {"0", "1"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        await batch_of(coordinator, tickets(2)).run()
+        opened = coordinator.client.batch("tickets")
+        assert (await opened.retry()).pending == 2
+        assert await opened.cancel(ids=[0]) == 1
+        shop.failing = set()
+        await coordinator.batch(name="tickets").aio.run()
+        assert [row.status for row in await opened.rows()] == ["failed", "succeeded"]
+
+
+async def test_expired_row_is_not_retried() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        await coordinator.client.prune()
+        await batch.retry()
+        [row] = await batch.rows()
+    assert (row.status, len(row.effects), shop.count("reply")) == ("failed", 1, 1)
+    assert row.reason.startswith("The row cannot run again: RunExpired")
+
+
+async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        shop.failing = set()
+        await coordinator.retry(str((await batch.rows())[0].run_id))
+        assert (await batch.status()).succeeded == 1
+
+
+async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps(needs_approval=True)) as old:
+        await batch_of(old, tickets(1)).run()
+        await batch_of(old, None).approve()
+        async with coordinator_of(*shop.steps("-v2"), store=old.client.store) as new:
+            batch = batch_of(new, tickets(2))
+            await batch.run()
+            assert [(row.status, row.cause) for row in await batch.rows()] == [("waiting", "FingerprintMismatch"), ("succeeded", "")]
+            assert (await batch.retry(status="waiting")).succeeded == 2
+    assert set(shop.refunds.values()) == {1}
+
+
+async def test_cancel_stops_a_running_batch() -> None:
+    entered: list[str] = []
+
+    async def hang(ctx: StepContext) -> str:
+        entered.append(ctx.task.id)
+        await asyncio.Event().wait()
+        raise NonRetryableError("unreachable")
+
+    async with coordinator_of(Step("hang", hang)) as coordinator:
+        running = asyncio.create_task(batch_of(coordinator, tickets(5), max_concurrency=2).run())
+        await until(lambda: len(entered) == 2)
+        assert await coordinator.client.batch("tickets").cancel(by="ann") == 5
+        assert (await running).cancelled == 5
+    assert len(entered) == 2

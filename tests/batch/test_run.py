@@ -1,0 +1,210 @@
+"""Running a batch: results, reruns, interruptions and concurrent drivers."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Task
+from agentraft_ray.batch import BatchStatus
+from agentraft_ray.checkpoint.encryption import EncryptingCipher
+from agentraft_ray.client import Client
+from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted, RunExpired
+from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+
+async def test_rows_are_in_input_order() -> None:
+    shop = Shop()
+    shop.failing = {"1"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tickets(3))
+        status = await batch.run()
+        first, second, _ = await batch.rows(with_inputs=True)
+        assert await batch.causes() == {"NonRetryableError:reply": 1}
+    assert (status.state, status.total, status.succeeded, status.failed) == ("finished", 3, 2, 1)
+    assert (first.id, first.position, first.output, first.attempts, first.inputs) == ("0", 0, Reply("Refunded 0", 5), 2, {"id": 0})
+    assert (second.status, second.output) == ("failed", None)
+    assert "no answer" in second.reason
+    assert [(effect.name, effect.status, effect.result) for effect in second.effects] == [("refund", "succeeded", '"paid"')]
+
+
+async def test_rerun_with_reordered_and_changed_input() -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps()) as coordinator:
+        await batch_of(coordinator, [{"id": 1, "a": 1, "b": 2}, {"id": 2}, {"id": 3, "text": object()}]).run()
+        batch = batch_of(coordinator, [{"id": 4}, {"id": 3, "text": "fixed"}, {"id": 2, "new": 1}, {"b": 2, "a": 1, "id": 1}])
+        status = await batch.run()
+        rows = await batch.rows()
+    assert [(row.id, row.status, row.input_changed) for row in rows] == [
+        ("1", "succeeded", False),
+        ("2", "succeeded", True),
+        ("3", "succeeded", False),
+        ("4", "succeeded", False),
+    ]
+    assert status.input_changed == 1
+    assert set(shop.calls.values()) == {1}
+
+
+async def test_missing_and_duplicate_ids_are_reported_once() -> None:
+    rows = [{"id": "ZD #1/b"}, {"id": None}, {"id": None}, {"id": "ZD #1/b", "x": 1}, {"id": ("eu", 7)}, {}]
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        for _ in range(2):
+            batch = batch_of(coordinator, rows)
+            await batch.run()
+            causes = [row.cause for row in await batch.rows()]
+            assert causes == ["", "MissingId", "MissingId", "DuplicateId", "", "MissingId"]
+        assert [row.position for row in await batch.rows(ids=[("eu", 7), "unknown"])] == [4]
+
+
+async def test_tasks_and_rows_without_an_id_column() -> None:
+    async with coordinator_of(Step("echo", lambda ctx: ctx.task.goal)) as coordinator:
+        batch = coordinator.batch([Task("one", id="a b"), {"goal": "two"}, "three", {"goal": "two"}], name="mixed").aio
+        await batch.run()
+        rows = await batch.rows()
+    assert [row.output or row.cause for row in rows] == ["one", "two", "three", "DuplicateId"]
+    assert rows[0].id == "a b"
+
+
+async def test_misspelled_columns_are_rejected_before_anything_is_stored() -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        with pytest.raises(InvalidConfig, match="must have a column 'ticket'"):
+            await batch_of(coordinator, tickets(2), id_column="ticket").run()
+        with pytest.raises(InvalidConfig, match="Pass goal="):
+            await batch_of(coordinator, tickets(2), goal=None).run()
+        assert await coordinator.client.batches() == []
+        await batch_of(coordinator, tickets(2, other=1)).run()
+        with pytest.raises(InvalidConfig, match="id_column must stay 'id'"):
+            await batch_of(coordinator, tickets(2, other=1), id_column="other").run()
+
+
+def gated(shop: Shop, gate: asyncio.Event, entered: list[str]) -> list[Step]:
+    async def hold(ctx: StepContext) -> str:
+        entered.append(ctx.task.id)
+        await gate.wait()
+        return "done"
+
+    return [*shop.steps(), Step("hold", hold)]
+
+
+async def test_interrupted_batch_continues() -> None:
+    shop, gate, entered = Shop(), asyncio.Event(), list[str]()
+    async with coordinator_of(*gated(shop, gate, entered)) as coordinator:
+        batch = batch_of(coordinator, tickets(10), max_concurrency=3)
+        running = asyncio.create_task(batch.run())
+        await until(lambda: len(entered) == 3)
+        status = await batch.status()
+        assert (status.state, status.running, status.pending) == ("running", 3, 7)
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        assert (await batch.status()).state == "interrupted"
+        gate.set()
+        assert (await batch.run()).succeeded == 10
+    assert set(shop.calls.values()) == set(shop.refunds.values()) == {1}
+
+
+async def test_two_drivers_run_each_row_once() -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+    async with coordinator_of(*shop.steps(), store=store) as one, coordinator_of(*shop.steps(), store=store) as two:
+        statuses = await asyncio.gather(*(batch_of(coordinator, tickets(40), max_concurrency=4).run() for coordinator in (one, two)))
+    assert [(status.total, status.succeeded) for status in statuses] == [(40, 40)] * 2
+    assert set(shop.calls.values()) == {1}
+
+
+async def test_results_outlive_their_runs() -> None:
+    async with coordinator_of(Step("write", lambda ctx: "x" * ctx.task.inputs["size"])) as coordinator:
+        batch = batch_of(coordinator, [{"id": 0, "size": 3}, {"id": 1, "size": 20_000}])
+        await batch.run()
+        assert [len(row.output) for row in await batch.rows()] == [3, 20_000]
+        await coordinator.client.prune()
+        assert (await batch.run()).succeeded == 2
+        assert [row.output for row in await batch.rows(ids=[0])] == ["xxx"]
+        with pytest.raises(RunExpired, match="too large to keep in the batch"):
+            await batch.rows()
+
+
+async def test_decision_after_the_driver_has_ended() -> None:
+    async with coordinator_of(*Shop().steps(needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, tickets(3))
+        status = await batch.run()
+        assert (status.state, status.waiting) == ("waiting", 3)
+        first, second, _ = await batch.rows()
+        assert first.cause == "approval:reply"
+        await coordinator.approve(str(first.run_id), "reply")
+        await coordinator.resume(str(first.run_id))
+        await coordinator.approve(str(second.run_id), "reply")
+        assert [row.status for row in await batch.rows()] == ["succeeded", "waiting", "waiting"]
+        status = await coordinator.batch(name="tickets").aio.run()
+    assert (status.succeeded, status.waiting) == (2, 1)
+
+
+async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
+    store, key = InMemoryCheckpointStore(), bytes(range(32))
+    async with coordinator_of(*Shop().steps(), store=store, encryption_key=key) as coordinator:
+        await batch_of(coordinator, [{"id": "secret-id"}], goal="secret goal").run()
+    assert "secret" not in repr((store._tables, list(store.table.runs)))
+    with pytest.raises(LogCorrupted, match="is encrypted"):
+        await Client(store).batch("tickets").status()
+    client = Client(store, EncryptingCipher(key))
+    [status] = await client.batches()
+    batch = client.batch(status.name)
+    assert [row.output for row in await batch.rows()] == [{"text": "Refunded secret-id", "amount": 5}]
+    with pytest.raises(InvalidConfig, match="requires its pipeline"):
+        await batch.run()
+    await batch.delete()
+    assert await client.batches() == []
+    with pytest.raises(BatchNotFound):
+        await batch.status()
+
+
+async def test_rows_are_paged_and_filtered() -> None:
+    async with coordinator_of(Step("echo", lambda ctx: "text")) as coordinator:
+        batch = batch_of(coordinator, [{"id": number if number % 500 == 0 else None, "n": number} for number in range(2_100)])
+        await batch.run()
+        assert [row.position for row in await batch.rows(status="succeeded", start=501)] == [1_000, 1_500, 2_000]
+        assert [row.position for row in await batch.rows(cause="MissingId", start=1_022, limit=4)] == [1_022, 1_023, 1_024, 1_025]
+        assert [row.id for row in await batch.rows(positions=[0, 500, 9_999], where=lambda row: row.id != "0")] == ["500"]
+        with pytest.raises(TypeError, match="got 'state'"):
+            await batch.cancel(**dict[str, Any](state="failed"))
+
+
+async def test_progress_has_cost_and_eta(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agentraft_ray.batch._driver._TICK_S", 0.01)
+    seen: list[BatchStatus] = []
+
+    async def work(ctx: StepContext) -> str:
+        ctx.spend(tokens=10, usd=0.25)
+        await until(lambda: ctx.task.id == "0" or any(status.done for status in seen))
+        return "done"
+
+    async with coordinator_of(Step("work", work)) as coordinator:
+        await batch_of(coordinator, tickets(2)).run(progress=seen.append)
+    halfway = next(status for status in seen if status.done)
+    assert (halfway.state, halfway.cost.usd) == ("running", 0.25)
+    assert halfway.eta_s == pytest.approx(1 / halfway.rows_per_s)
+    assert (seen[-1].state, seen[-1].cost.tokens, seen[-1].eta_s) == ("finished", 20, None)
+
+
+async def test_process_returns_one_result_for_each_row() -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, None)
+        schema = await batch.schema()
+        await asyncio.gather(batch.process(tickets(3)), batch.process(tickets(5)))
+        table = await batch.process([{"id": 4}, {"id": 1, "other": "content"}, {"id": None}, {"id": 9}])
+        assert (await batch.status()).total == 7
+    assert table.schema == schema
+    assert table["output_text"].to_pylist() == ["Refunded 4", None, None, "Refunded 9"]
+    assert table["cause"].to_pylist() == [None, "DuplicateId", "MissingId", None]
+    assert set(shop.calls.values()) == {1}
+
+
+async def test_blocking_methods_work_inside_an_event_loop(tmp_path: Path) -> None:
+    coordinator = coordinator_of(*Shop().steps(), store=tmp_path, limits=Limits(lease_ttl_s=5))
+    batch = coordinator.batch(iter(tickets(3)), name="tickets", id_column="id", goal="Answer")
+    assert batch.run(output=tmp_path / "out.jsonl").succeeded == 3
+    assert len((tmp_path / "out.jsonl").read_text().splitlines()) == 3
