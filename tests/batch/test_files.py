@@ -1,0 +1,173 @@
+"""Input formats, the schema of the results, and exports."""
+
+from __future__ import annotations
+
+import csv
+import datetime as dt
+import enum
+import gzip
+import json
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Literal
+
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from pydantic import BaseModel
+
+from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
+from agentraft_ray._locations import open_location
+from agentraft_ray.errors import InvalidConfig
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
+
+NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)
+ROWS: list[dict[str, Any]] = [
+    {"id": 1, "tags": ["a", "b"], "at": NOON, "price": Decimal("1.50"), "blob": b"\x00", "score": 0.5, "items": [{"at": [NOON]}]},
+    {"id": 2, "tags": [], "at": None, "price": None, "blob": None, "score": None, "items": None},
+]
+
+
+def echo(ctx: Any) -> Any:
+    return ctx.task.inputs
+
+
+async def outputs_of(source: Any, **settings: Any) -> list[Any]:
+    async with coordinator_of(Step("echo", echo)) as coordinator:
+        batch = batch_of(coordinator, source, **settings)
+        await batch.run()
+        return [row.output or row.cause for row in await batch.rows()]
+
+
+@pytest.mark.parametrize("kind", ["arrow", "reader", "pandas", "index", "records", "parquet"])
+async def test_cells_keep_their_values(kind: str, tmp_path: Path) -> None:
+    table = pa.Table.from_pylist(ROWS)
+    pq.write_table(table, tmp_path / "in.parquet")
+    frame = table.to_pandas()
+    sources = {"arrow": table, "reader": table.to_reader(), "pandas": frame, "index": frame.set_index("id"), "records": frame.to_dict("records")}
+    assert await outputs_of(sources.get(kind, tmp_path / "in.parquet")) == ROWS
+
+
+async def test_nullable_columns_and_nanoseconds() -> None:
+    frame = pd.DataFrame({"id": [1, None], "count": pd.array([None, 1], "Int64"), "at": pd.Timestamp("2026-01-02 12:00:00.000001001Z")})
+    assert await outputs_of(frame) == [{"id": 1, "count": None, "at": NOON.replace(microsecond=1)}, "MissingId"]
+
+
+async def test_unreadable_arrow_cell_fails_only_its_row() -> None:
+    table = pa.table({"id": [1, 2], "text": pa.array([b"\xff", b"ok"]).view(pa.string())})
+    assert await outputs_of(table) == ["UnreadableRow", {"id": 2, "text": "ok"}]
+
+
+async def test_directory_of_dirty_text_files(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_bytes(b'\xef\xbb\xbf{"id": 1}\r\n\n{"id": \n[1]\n{"id": 2, "text": "\xff"}\n{"id": "\\ud800"}')
+    (tmp_path / "day=mon").mkdir()
+    (tmp_path / "day=mon" / "b.csv.gz").write_bytes(gzip.compress(b'id,text\n3,"two\nlines"\n4\n1,again\n,none\n'))
+    (tmp_path / "_SUCCESS").touch()
+    assert await outputs_of(tmp_path) == [
+        *({"id": 1}, "UnreadableRow", "MissingId", "OutputNotEncodable", "OutputNotEncodable"),
+        *({"day": "mon", "id": "3", "text": "two\nlines"}, "UnreadableRow", "DuplicateId", "MissingId"),
+    ]
+
+
+async def test_invalid_sources_and_outputs_are_rejected(tmp_path: Path) -> None:
+    (tmp_path / "rows.xlsx").touch()
+    for source in (tmp_path / "missing.csv", tmp_path / "rows.xlsx", {"id": [1]}, 7):
+        with pytest.raises(InvalidConfig, match="must"):
+            await outputs_of(source)
+    shop = Shop()
+    async with coordinator_of(*shop.steps()) as coordinator:
+        with pytest.raises(InvalidConfig, match="The output must end in"):
+            await batch_of(coordinator, tickets(1)).run(output=tmp_path / "out.xlsx")
+    assert not shop.calls
+
+
+class Mood(enum.Enum):
+    CALM = "calm"
+
+
+@dataclass
+class Line:
+    amount: int
+
+
+class Triage(BaseModel):
+    status: Literal["open", "closed"]
+    mood: Mood
+    count: int | None
+    score: float
+    price: Decimal
+    at: dt.datetime
+    tags: list[str]
+    lines: list[Line]
+
+
+def triage(ctx: Any) -> Triage:
+    if ctx.task.id == "0":
+        raise NonRetryableError("no answer")
+    return Triage(status="open", mood=Mood.CALM, count=2**60 + 1, score=2, price=Decimal("1.50"), at=NOON, tags=["a"], lines=[Line(1)])
+
+
+async def test_declared_class_gives_typed_columns() -> None:
+    async with coordinator_of(Step("triage", triage)) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        table, frame = await batch.to_arrow(), await batch.to_pandas()
+        opened = coordinator.client.batch("tickets")
+        assert await opened.to_arrow() == table
+        assert (await opened.to_arrow(status="failed")).schema == (await opened.to_arrow(status="waiting")).schema == table.schema
+    failed, succeeded = table.to_pylist()
+    assert {name.removeprefix("output_"): value for name, value in succeeded.items() if name.startswith("output_")} == {
+        **{"status": "open", "mood": "calm", "count": 2**60 + 1, "score": 2.0, "price": "1.50"},
+        **{"at": NOON, "tags": ["a"], "lines": '[{"amount": 1}]'},
+    }
+    assert json.loads(succeeded["output"])["price"] == "1.50"
+    assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (None, None, 2**60 + 1)
+
+
+async def test_schema_holds_the_outputs_of_two_pipelines() -> None:
+    async def text(ctx: StepContext) -> str:
+        return "plain"
+
+    async def line(ctx: StepContext) -> Line:
+        return Line(3)
+
+    async with coordinator_of(Step("write", text)) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        assert (await batch.to_arrow())["output"].to_pylist() == ["plain", "plain"]
+        await batch.fork("write", ids=[1], pipeline=Pipeline([Step("write", line)], "shop"))
+        table = await batch.to_arrow()
+    assert table.select(["output", "output_amount"]).to_pydict() == {"output": ['"plain"', '{"amount": 3}'], "output_amount": [None, 3]}
+
+
+async def test_export_replaces_earlier_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        batch = batch_of(coordinator, [*tickets(1), *[{"id": None, "n": n} for n in range(300)]])
+        with monkeypatch.context() as patch:
+            patch.setattr("agentraft_ray.batch._export._MAX_PART_BYTES", 1)
+            await batch.run(output=tmp_path / "out")
+        assert len(list((tmp_path / "out").iterdir())) == 2
+        assert await batch.export(tmp_path / "out") == 301
+        for name in ("one.parquet", "one.jsonl", "one.csv"):
+            assert await batch.export(tmp_path / name, status="succeeded") == 1
+        assert pq.read_table(tmp_path / "out") == await batch.to_arrow()
+    [row] = pq.read_table(tmp_path / "one.parquet").to_pylist()
+    assert json.loads((tmp_path / "one.jsonl").read_text()) == row
+    [text_row] = csv.DictReader((tmp_path / "one.csv").read_text().splitlines())
+    assert (list(text_row), json.loads(text_row["effects"])) == (list(row), row["effects"])
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["one.csv", "one.jsonl", "one.parquet", "out"]
+
+
+async def test_s3_in_and_out(s3: str) -> None:
+    location, parquet = open_location(s3), pa.BufferOutputStream()
+    pq.write_table(pa.Table.from_pylist(tickets(2)), parquet)
+    location.write("in/a.parquet", parquet.getvalue().to_pybytes())
+    location.write("in/b.jsonl", b'{"id": 2}\n')
+    location.write("in/c.csv", b"id\n3\n")
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        await batch_of(coordinator, f"{s3}/in/a.parquet").run(output=f"{s3}/out/")
+        await batch_of(coordinator, f"{s3}/in/").run(output=f"{s3}/out/")
+    assert [file.name for file in location.files("out")] == ["out/part-00000.parquet"]
+    assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))["id"].to_pylist() == ["0", "1", "2", "3"]
