@@ -22,7 +22,7 @@ from agentraft_ray._runtime.outputs import PastType
 from agentraft_ray.batch._driver import Driver
 from agentraft_ray.batch._export import Exporter, check_destination
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
-from agentraft_ray.batch._limits import pause, unpause
+from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_outcome, refresh
 from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
@@ -92,6 +92,7 @@ class AsyncBatch:
     ) -> None:
         self.name = BatchTable(client.logs, name).name
         self._client = client
+        self._table: tuple[asyncio.AbstractEventLoop, BatchTable] | None = None
         self._coordinator = coordinator
         self._runner = coordinator  # differs after a retry with another pipeline
         self._is_rewrapped = False
@@ -105,8 +106,14 @@ class AsyncBatch:
 
     async def _call(self, work: Callable[[BatchTable], Coroutine[Any, Any, T]]) -> T:
         """Call `work` on an event loop where the store is open."""
-        call = work(BatchTable(self._client.logs, self.name))
-        return await (call if self._coordinator is None else self._coordinator.connection.call(call))
+
+        async def call() -> T:
+            loop = asyncio.get_running_loop()
+            if (shared := self._table) is None or shared[0] is not loop:  # calls that share a table do not conflict
+                shared = self._table = (loop, BatchTable(self._client.logs, self.name))
+            return await work(shared[1])
+
+        return await (call() if self._coordinator is None else self._coordinator.connection.call(call()))
 
     # --- running -------------------------------------------------------------------------------------------------------------
 
@@ -119,7 +126,7 @@ class AsyncBatch:
         run again, and new rows of the input are added.
 
         Args:
-            output: Where to `export` the results, unless the batch pauses.
+            output: Where to `export` the results, if the state is "finished" or "waiting".
             progress: Called twice a second and at the end, on the event loop that runs the batch.
 
         Returns:
@@ -134,7 +141,10 @@ class AsyncBatch:
         if self._is_consumed:
             raise InvalidConfig("The rows of this batch came from an iterator that was read in part. Create the batch again with new rows.")
         status = await self._call(lambda table: self._run(table, self._source, progress))
-        if output is not None and status.state != "paused":
+        if status.state == "interrupted":
+            message = "Batch %s has %d rows that could not start, or that its input no longer contains. Run it with them, or cancel them."
+            _log.warning(message, self.name, status.pending + status.running)
+        if output is not None and status.state in ("finished", "waiting"):
             await self.export(output)
         return status
 
@@ -152,7 +162,7 @@ class AsyncBatch:
         if isinstance(source, Iterator) and status.state != "paused":
             self._source, self._is_consumed = None, False
         if status.state == "paused":
-            _log.warning("Batch %s is paused. %s", self.name, status.reason)
+            _log.warning("Batch %s is paused. %s", self.name, status.reason.partition(LAST_FAILURE)[0])  # a failure may quote a row
         if status.input_changed and source is not None:
             message = "%d rows of batch %s have changed since they ran, and keep their results. Give them new ids to run them again."
             _log.warning(message, status.input_changed, self.name)
@@ -681,12 +691,10 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     has_work = pending or counts["running"] or not head.is_read
     if head.pause is not None and (has_work or counts["waiting"]):
         state = "paused"
-    elif is_driven:
-        state = "running"
     elif has_work:
-        state = "interrupted"
+        state = "running" if is_driven else "interrupted"
     started_at, ended_before = head.started
-    elapsed_s = (time.time() if is_driven else head.updated_at) - started_at
+    elapsed_s = (time.time() if state == "running" else head.updated_at) - started_at
     rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
     pause_kind, reason = head.pause if head.pause is not None and state == "paused" else (None, "")
     return BatchStatus(

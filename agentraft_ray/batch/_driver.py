@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -31,12 +32,14 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
+    InvalidConfig,
     LogCorrupted,
     RunExpired,
     RunNotFound,
     StoreFull,
     StoreUnavailable,
 )
+from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 
@@ -45,7 +48,8 @@ __all__ = ["Driver"]
 _TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
 _ADMISSION_POLL_S = 0.1
 _BREAKER_COOLDOWNS = 3  # a batch pauses when no row has ended for so many cooldowns of an open breaker
-_MAX_SWEEPS = 20  # a run with a decision that this pipeline cannot resume would be found forever
+_CREATION_GRACE_S = 1.0  # for another driver to create the run of a row that it has marked as running
+_GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # the default of `Task.id`
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
 
 
@@ -82,7 +86,6 @@ class Driver:
         self._rows: dict[int, _Work] = {}
         self._starts: dict[int, asyncio.Future[Entry | None]] = {}
         self._has_changed = asyncio.Event()
-        self._taken = 0
 
     async def run(self, reader: RowReader | None) -> None:
         """Continue the unfinished rows, run the new rows of the input, and wait for other drivers."""
@@ -114,11 +117,11 @@ class Driver:
                 await self._table.change_head(_mark_read)
 
         await self._drain(items())
-        sweeps = itertools.count(1)
         while self._head.pause is None:  # for the rows of other drivers, and for decisions and retries that arrived meanwhile
-            self._taken = 0
+            before = await self._table.head()
             await self._drain(self._unfinished(is_first=False))
-            if not self._taken or next(sweeps) >= _MAX_SWEEPS:
+            self._head = await self._table.head()
+            if (self._head.ended, self._head.counts) == (before.ended, before.counts):
                 return
 
     async def _supervised(self, work: Awaitable[None]) -> None:
@@ -135,9 +138,23 @@ class Driver:
     # --- finding rows --------------------------------------------------------------------------------------------------------
 
     async def _register(self, reader: RowReader) -> AsyncIterator[tuple[InputRow, Entry]]:
+        is_first = True
         while rows := await user_threads.run(reader.read, self._head.salt):
+            if is_first:
+                await self._check_ids(rows[0])
+            is_first = False
             for pair in zip(rows, await self._table.transact(partial(_register, rows)), strict=True):
                 yield pair
+
+    async def _check_ids(self, row: InputRow) -> None:
+        """Reject tasks that were created again with random ids, which would all run a second time."""
+        if _GENERATED_ID.fullmatch(row.id or "") and not await self._table.positions_of([row.key]):
+            for first in await self._table.entries([0]):
+                if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
+                    raise InvalidConfig(
+                        f"The tasks of batch {self._table.name!r} must keep their ids, got {row.id!r} for the task that had {first.id!r}. "
+                        "Pass Task(id=...), because the default is random."
+                    )
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
         """Yield the rows that can continue without their input. After the first pass, a waiting row needs a decision."""
@@ -157,18 +174,28 @@ class Driver:
         skipped = {one.position for one in await self._table.entries(list(skipped)) if one.needs_decision or not is_first}
         found = [entry for entry in entries if entry.position not in skipped]
         # A driver that was killed may have marked rows as running without creating their runs.
-        unsure = [entry for entry in found if entry.status == "running" and not entry.log_index and not entry.generation]
-        metas = await self._client.store.metas([self._table.run_id(entry) for entry in unsure])
-        missing = {entry.position for entry, meta in zip(unsure, metas, strict=True) if meta is None}
-        await self._table.update_many([(position, _unstarted) for position in missing])
-        return [entry for entry in found if entry.position not in missing]
+        missing = await self._without_run([entry for entry in found if entry.status == "running" and self._may_be_new(entry)])
+        if missing and not is_first:
+            await asyncio.sleep(_CREATION_GRACE_S)
+            missing = await self._without_run(missing)
+        await self._table.update_many([(entry.position, _unstarted) for entry in missing])
+        return [entry for entry in found if entry not in missing]
+
+    async def _without_run(self, entries: Sequence[Entry]) -> list[Entry]:
+        metas = await self._client.store.metas([self._table.run_id(entry) for entry in entries])
+        return [entry for entry, meta in zip(entries, metas, strict=True) if meta is None]
+
+    def _may_be_new(self, entry: Entry) -> bool:
+        """Return True if a missing run of this row was never created, rather than forgotten by the store."""
+        limits: Limits = getattr(self._client.store, "limits", Limits())
+        remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
+        return not entry.log_index and not entry.generation and time.time() - entry.started_at < remembered_s
 
     async def _drain(self, items: AsyncIterator[_Work]) -> None:
         async def positions() -> AsyncIterator[str]:
             async for work in items:
                 if work.entry.position not in self._rows:
                     self._rows[work.entry.position] = work
-                    self._taken += 1
                     yield str(work.entry.position)
 
         window = Window(self._follow, self._undecided, self._head.settings.max_concurrency)
@@ -222,6 +249,9 @@ class Driver:
     async def _adopt_running(self) -> None:
         """Follow the rows of other drivers that keep this driver's rows from starting. Those drivers may be dead."""
         async for entries in self._table.scan(("running",)):
+            for entry in entries:
+                if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
+                    started.set_result(entry)
             works = [_Work(entry) for entry in await self._continuable(entries, is_first=False)]
             self._rows |= {work.entry.position: work for work in works}
             await asyncio.gather(*(self._follow(str(work.entry.position), _stop_following) for work in works))
@@ -258,7 +288,7 @@ class Driver:
     async def _execute(self, work: _Work, on_waiting: OnWaiting) -> None:
         """Follow the run of a row until it ends or cannot continue, and record its waits and its result."""
         entry, coordinator = work.entry, self._coordinator
-        task = None if entry.log_index or entry.generation else work.task
+        task = work.task if self._may_be_new(entry) else None
         budget = None if task is None else self._budget.for_run(entry.held)
 
         def note(wait: RunWait) -> None:
@@ -309,7 +339,7 @@ class Driver:
         try:
             await self._record(work, status="waiting", cause=cause, reason=reason)
         except (RunNotFound, RunExpired, LogCorrupted) as unreadable:
-            never_started = isinstance(unreadable, RunNotFound) and not work.entry.log_index
+            never_started = isinstance(unreadable, RunNotFound) and self._may_be_new(work.entry)
             await self._table.update(
                 position, partial(_rejected, cause, reason) if never_started else partial(lost, unreadable, work.entry)
             )

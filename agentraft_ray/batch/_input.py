@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple, Protocol
+from typing import IO, Any, NamedTuple, Protocol, cast
 
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._locations import open_location
@@ -158,7 +158,7 @@ class RowReader:
             else:
                 task = self._task(record)
                 row_id = text_of_id(task.inputs.get(column) if column else task.id)
-                task = Task(task.goal, task.inputs, row_id or "")
+                task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
                 data = _SORTED.encode([stored.goal, decode_output(stored.inputs)])
         except AgentRaftError as error:
@@ -185,9 +185,7 @@ class RowReader:
         goal = self._settings.goal
         if goal is None:
             goal = inputs.get("goal" if isinstance(record, Mapping) else "item")
-        if not isinstance(goal, str):
-            raise InvalidConfig(f"The goal of a row must be a string, got {type(goal).__name__}. Pass goal= to set it for all rows.")
-        return Task(goal, inputs, "")
+        return Task(cast("str", goal), inputs, "")
 
     def _count(self, key: str) -> int:
         """Return how often a key has been read before."""
@@ -195,6 +193,12 @@ class RowReader:
         count: int = 0 if found is None else found[0]
         self._seen.execute("INSERT OR REPLACE INTO seen VALUES (?, ?)", (key, count + 1))
         return count
+
+
+def _checked_goal(goal: object) -> str:
+    if not isinstance(goal, str):
+        raise InvalidConfig(f"The goal of a row must be a string, got {type(goal).__name__}. Pass goal= to set it for all rows.")
+    return goal
 
 
 def _has_column(record: Any, column: str) -> bool:

@@ -5,6 +5,7 @@ They run inside transactions on the head of the batch, so they hold across proce
 
 from __future__ import annotations
 
+import time
 from typing import Literal
 
 from msgspec.structs import replace
@@ -16,7 +17,9 @@ from agentraft_ray.batch._table import NOTHING, Entry, Head, Settings, Usage
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["RowBudget", "admit", "note_end", "pause", "unpause"]
+__all__ = ["LAST_FAILURE", "RowBudget", "admit", "note_end", "pause", "unpause"]
+
+LAST_FAILURE = " Last failure: "
 
 _MIN_RECENT = 20
 _MAX_RECENT = 100
@@ -97,7 +100,7 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "paused"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
-    return replace(entry, status="running", limit=entry.charged + granted)
+    return replace(entry, status="running", started_at=int(time.time()), limit=entry.charged + granted)
 
 
 def _budget_reason(head: Head) -> str:
@@ -124,9 +127,13 @@ def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
         head.blocked = head.blocked + 1 if is_blocked else 0
     recent = head.recent[-_MAX_RECENT:]
     if head.blocked >= _MAX_BLOCKED:
-        pause(head, "blocked", f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch again: {new.reason}")
+        pause(
+            head,
+            "blocked",
+            f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch again.{LAST_FAILURE}{new.reason}",
+        )
     elif head.settings.budget_usd is not None and charged.unpriced:
-        pause(head, "budget", f"The cost of row {new.id!r:.100} is unknown. {UNPRICED}.")
+        pause(head, "budget", f"The cost of the row at position {new.position} is unknown. {UNPRICED}.")
     elif head.canary_started is not None and head.settings.canary:
         _check_canary(head)
     elif len(recent) >= _MIN_RECENT and sum(recent) > head.settings.max_failure_rate * len(recent):
@@ -146,7 +153,7 @@ def _check_canary(head: Head) -> None:
 
 def _advice(head: Head) -> str:
     return (
-        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it again. Last failure: {head.last_failure}"
+        f"Fix the cause or raise max_failure_rate={head.settings.max_failure_rate:g}, then run it again.{LAST_FAILURE}{head.last_failure}"
     )
 
 

@@ -84,6 +84,7 @@ def _entry_with(entry: Entry, outcome: Outcome) -> Entry:
         status=result.status,
         cause=cause,
         reason=_short(reason),
+        started_at=0,
         log_index=state.index,
         attempts=attempts + outcome.attempts,
         cost=cost + outcome.cost,
@@ -163,7 +164,8 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
         except (RunExpired, RunNotFound, LogCorrupted) as error:
             await table.update(entry.position, partial(lost, error, entry))
         else:
-            await table.update(entry.position, partial(applied, entry, outcome))
+            is_short_wait = entry.status == "running" and not is_for_people(outcome.state.parked or ())  # as for a breaker
+            await table.update(entry.position, partial(applied, entry, outcome, **({"status": "running"} if is_short_wait else {})))
 
     await asyncio.gather(*map(update, [entry for entry, meta in zip(entries, metas, strict=True) if _has_changed(entry, meta)]))
 
@@ -175,6 +177,4 @@ def _has_changed(entry: Entry, meta: RunMeta | StoreError | None) -> bool:
         return entry.status not in FINISHED and entry.log_index > 0
     if meta.expired:
         return entry.status not in FINISHED or meta.outcome != entry.status
-    if entry.status == "running":  # a short wait, as for a breaker, is part of running
-        return meta.status == "finished"
-    return meta.index != entry.log_index
+    return meta.index != entry.log_index and (entry.status, meta.status) != ("running", "open")

@@ -152,6 +152,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         key: A salted digest of the row's identity.
         content: A salted digest of its goal and inputs.
         generation: The number of forks. Each generation has its own run.
+        started_at: When the row first started, in seconds since the epoch, until its run is known.
         log_index: The length of the run's log that this entry reflects, or 0.
         charged: The spending that counts against the budget.
         limit: The amount that `charged` may reach while the run is unfinished.
@@ -168,6 +169,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     cause: str = ""
     reason: str = ""
     generation: int = 0
+    started_at: int = 0
     log_index: int = 0
     attempts: int = 0
     cost: Usage = NOTHING

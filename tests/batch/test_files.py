@@ -46,7 +46,13 @@ async def test_cells_keep_their_values(kind: str, tmp_path: Path) -> None:
     table = pa.Table.from_pylist(ROWS)
     pq.write_table(table, tmp_path / "in.parquet")
     frame = table.to_pandas()
-    sources = {"arrow": table, "reader": table.to_reader(), "pandas": frame, "index": frame.set_index("id"), "records": frame.to_dict("records")}
+    sources = {
+        "arrow": table,
+        "reader": table.to_reader(),
+        "pandas": frame,
+        "index": frame.set_index("id"),
+        "records": frame.to_dict("records"),
+    }
     assert await outputs_of(sources.get(kind, tmp_path / "in.parquet")) == ROWS
 
 
@@ -119,8 +125,8 @@ async def test_declared_class_gives_typed_columns() -> None:
         assert (await opened.to_arrow(status="failed")).schema == (await opened.to_arrow(status="waiting")).schema == table.schema
     failed, succeeded = table.to_pylist()
     assert {name.removeprefix("output_"): value for name, value in succeeded.items() if name.startswith("output_")} == {
-        **{"status": "open", "mood": "calm", "count": 2**60 + 1, "score": 2.0, "price": "1.50"},
-        **{"at": NOON, "tags": ["a"], "lines": '[{"amount": 1}]'},
+        "status": "open", "mood": "calm", "count": 2**60 + 1, "score": 2.0, "price": "1.50",
+        "at": NOON, "tags": ["a"], "lines": '[{"amount": 1}]',
     }
     assert json.loads(succeeded["output"])["price"] == "1.50"
     assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (None, None, 2**60 + 1)

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import subprocess
+import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +16,7 @@ from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Ta
 from agentraft_ray.batch import BatchStatus
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
-from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted, RunExpired
+from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted, RunExpired, StoreUnavailable
 from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -80,6 +84,69 @@ async def test_misspelled_columns_are_rejected_before_anything_is_stored() -> No
         await batch_of(coordinator, tickets(2, other=1)).run()
         with pytest.raises(InvalidConfig, match="id_column must stay 'id'"):
             await batch_of(coordinator, tickets(2, other=1), id_column="other").run()
+
+
+async def test_tasks_with_random_ids_are_not_run_twice() -> None:
+    async with coordinator_of(Step("echo", lambda ctx: ctx.task.goal)) as coordinator:
+        await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
+        with pytest.raises(InvalidConfig, match="must keep their ids"):
+            await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
+
+
+async def test_run_that_the_store_has_forgotten_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    shop, skipped_s, real_time = Shop(), 0, time.time
+    store = InMemoryCheckpointStore(clock=lambda: time.monotonic() + skipped_s)
+
+    async def crash(*_: object) -> None:
+        raise StoreUnavailable("lost before the result was recorded")
+
+    async with coordinator_of(*shop.steps(), store=store) as coordinator:
+        with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
+            patch.setattr("agentraft_ray.batch._driver.read_outcome", crash)
+            await batch_of(coordinator, tickets(1)).run()
+    skipped_s = 2 * Limits.idempotency_ttl_s
+    monkeypatch.setattr(time, "time", lambda: real_time() + skipped_s)
+    async with coordinator_of(*shop.steps(), store=store) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        assert (await batch.run()).failed == 1
+        await batch.retry()
+    assert shop.refunds == {"0": 1}
+
+
+KILLED = """
+import asyncio, os, sys
+from pathlib import Path
+from agentraft_ray import Budget, Cost, Limits, Step
+from tests.batch.shop import coordinator_of, tickets
+
+def note(row):
+    with open(sys.argv[1] + "/paid", "a") as file:
+        print(row, file=file)
+
+async def pay(ctx):
+    await ctx.call(note, ctx.task.id)
+    ctx.spend(tokens=10)
+    return "paid"
+
+async def reply(ctx):
+    if ctx.task.id == sys.argv[2]:
+        os._exit(9)
+    return "done"
+
+coordinator = coordinator_of(Step("pay", pay), Step("reply", reply), store=Path(sys.argv[1]), limits=Limits(lease_ttl_s=1))
+budget = Budget(tokens=1_000, reserve=Cost(10))
+batch = coordinator.batch(tickets(12)[:: int(sys.argv[3])], name="t", id_column="id", goal="Pay", max_concurrency=1, budget=budget)
+batch.run(output=sys.argv[1] + "/out.jsonl")
+"""
+
+
+def test_killed_driver_continues_with_reordered_input(tmp_path: Path) -> None:
+    for killed_at, order, code in (("5", "1", 9), ("", "-1", 0)):
+        command = [sys.executable, "-c", KILLED, str(tmp_path), killed_at, order]
+        assert subprocess.run(command, cwd=Path(__file__).parents[2], timeout=300, check=False).returncode == code
+    rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
+    assert [(row["id"], row["status"], row["tokens"]) for row in rows] == [(str(number), "succeeded", 10) for number in range(12)]
+    assert sorted(map(int, (tmp_path / "paid").read_text().split())) == list(range(12))
 
 
 def gated(shop: Shop, gate: asyncio.Event, entered: list[str]) -> list[Step]:

@@ -35,6 +35,7 @@ RUN = [
             "inside-a-step",
             "agents",
             "guards",
+            "batches",
             "coming-from",
             "from-agentraft",
             "telemetry",

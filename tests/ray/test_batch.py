@@ -1,0 +1,55 @@
+"""Batches on a cluster. tests/batch covers the rules, which are the same in one process."""
+
+from __future__ import annotations
+
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray.data
+
+from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, wrap
+from agentraft_ray.cluster import Cluster
+
+pytestmark = pytest.mark.ray
+
+
+def refund(folder: str, row: str) -> None:
+    with Path(folder, "refunds").open("a") as file:
+        print(row, file=file)
+
+
+def first_reply(ctx: Any) -> str:
+    ctx.spend(tokens=10)
+    ctx.once("refund", refund, ctx.task.inputs["folder"], ctx.task.id)
+    if ctx.task.id == "1":
+        raise NonRetryableError("no answer")
+    return "first"
+
+
+def second_reply(ctx: Any) -> str:
+    ctx.once("refund", refund, ctx.task.inputs["folder"], ctx.task.id)
+    return "second"
+
+
+FIRST = Pipeline([Step("reply", first_reply, needs_approval=True)], "tickets")
+SECOND = Pipeline([Step("reply", second_reply, version="2")], "tickets")
+
+
+def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path) -> None:
+    rows = [{"id": number, "folder": str(tmp_path)} for number in range(4)]
+    coordinator = wrap("tests.ray.test_batch:FIRST", cluster=cluster)
+    budget = Budget(tokens=1_000, reserve=Cost(10))
+    batch = coordinator.batch(rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", budget=budget, canary=2)
+    status = batch.run()
+    assert (status.state, status.waiting, status.failed, status.cost.tokens) == ("waiting", 3, 1, 40)
+    assert batch.approve(ids=[0]) == 1
+    assert batch.run().succeeded == 1
+    assert batch.cancel(ids=[3]) == 1
+    assert batch.retry(status=("failed", "waiting"), pipeline="tests.ray.test_batch:SECOND").state == "finished"
+    dataset = batch.to_ray()
+    assert dataset.count() == 4
+    [table] = ray.get(dataset.to_arrow_refs())
+    assert table["output"].to_pylist() == ["first", "second", "second", None]
+    assert sorted((tmp_path / "refunds").read_text().split()) == ["0", "1", "2", "3"]
