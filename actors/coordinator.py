@@ -20,6 +20,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
+from agentraft_ray._runtime.rate_limits import warn_unused
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
@@ -384,6 +385,13 @@ class CoordinatorActor(ControlledActor):
             )
             breakers.start()
         hosted.breakers = breakers
+        if limits := list(hosted.compiled.rate_limits):
+            name = hosted.compiled.pipeline.name
+            hosted.on_first_success = lambda: self._spawn(self._warn_unused(name, limits))
+
+    async def _warn_unused(self, pipeline: str, limits: list[str]) -> None:
+        with contextlib.suppress(PeerLost):
+            warn_unused(pipeline, await self._make_peer(names.breaker(self.settings.deployment)).call("unused_rate_limits", limits))
 
     # --- time ------------------------------------------------------------------------------------------------------------------
 

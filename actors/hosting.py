@@ -7,23 +7,27 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import cached_property
 from typing import Any, TypeVar
 
 from agentraft_ray._blocking import runtime_threads
-from agentraft_ray._identity import chain
+from agentraft_ray._identity import chain, is_batch_run
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import Payload, RunAdmitted, StepCommitted, TaskRecord, decode_record
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import RunOutputs
+from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._runtime.step_runner import Job, TaskPool
 from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, StepRequest, decode, encode
-from agentraft_ray.actors.rpc.peer import Channel
+from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
@@ -254,7 +258,7 @@ class Request(Job):
     __slots__ = ("actor", "ask", "client_queue", "definition")
 
     def __init__(self, actor: Any, client_queue: ClientQueue[Request], ask: Any, definition: Any) -> None:
-        Job.__init__(self)
+        Job.__init__(self, is_batch=is_batch_run(ask.run_id))
         self.actor = actor
         self.client_queue = client_queue
         self.ask = ask
@@ -270,6 +274,7 @@ class RequestActor(ControlledActor):
     """The base of the actors that do requests in batches. Subclasses process the requests.
 
     `load` compiles a definition, and `open_store` opens the store that a spec describes; tests pass their own.
+    `limiter` returns the breaker actor; without it, rate limits apply to this process alone.
     """
 
     message_class: type[Any]  # of the requests that clients send
@@ -283,9 +288,11 @@ class RequestActor(ControlledActor):
         encryption_key: bytes | None,
         load: LoadDefinition | None,
         open_store: OpenStore | None,
+        limiter: Callable[[], Peer] | None = None,
         observing: bytes | None = None,
     ) -> None:
         super().__init__(observing)
+        self._limiter = limiter
         self._server: RequestServer[Request] = RequestServer(self.message_class, self._accept, self._forget)
         self._jobs = TaskPool(self, slots)
         self._definitions: dict[bytes, CompiledPipeline] = {}
@@ -395,6 +402,11 @@ class RequestActor(ControlledActor):
         for request in requests:
             self._called_off(request)  # closes a step's journal, which would take the cancellation for one made by step code
             self._end(request, Returning(request.ask.ticket))
+
+    @cached_property
+    def _permits(self) -> Permits:
+        """The source of permits under rate limits. First read it on the work loop."""
+        return process_permits if self._limiter is None else ClusterPermits(self._limiter, asyncio.get_running_loop())
 
     # --- for subclasses: see `JobHost` -------------------------------------------------------------------------------------
 

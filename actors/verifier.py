@@ -11,7 +11,7 @@ import msgspec
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.connections import ProviderConnections, Visit, visiting
-from agentraft_ray._providers.rate_limiter import EndpointGuard
+from agentraft_ray._providers.endpoint import EndpointGuard
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.judging import RunningVerdict, verdict_about
 from agentraft_ray._runtime.outputs import History, task_copy
@@ -74,6 +74,7 @@ class VerifierActor(RequestActor):
             encryption_key=chosen.encryption_key,
             load=load,
             open_store=open_store,
+            limiter=partial(peer or ray_peer, chosen.breaker) if chosen.breaker else None,
             observing=observing,
         )
         message = "Verdicts are waiting because a verifier actor already works on %d of them. Raise the cluster setting verifiers."
@@ -107,7 +108,8 @@ class VerifierActor(RequestActor):
         make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
         with visiting(Visit(self._to_providers(), self._jobs.leave_slot, self._jobs.take_slot)):
-            return await verdict_about(compiled, command.step, make, previous, checked, is_suspect=is_suspect)
+            limits = compiled.limit_scope(ask.run_id, self._permits)
+            return await verdict_about(compiled, command.step, make, previous, checked, is_suspect=is_suspect, limits=limits)
 
     def _to_providers(self) -> ProviderConnections:
         """The connections of this actor: it shares neither clients nor what it knows of providers with others in its process."""

@@ -123,7 +123,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     come. `ends_after_s` = the process of a worker for isolated steps ends so long
     after the time-out of a step that has not stopped by then; None: such a step is only abandoned. A worker that `asks` has neither store
     nor key: coordinators send it the outputs that its steps read. It forgets the secrets of its environment but `keeps`. `wrap` =
-    ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where none may."""
+    ``module:function`` that makes a coordinator of a pipeline that a step runs, "" where none may. `breaker` = the name of the
+    breaker actor, which holds the rate limits."""
 
     store: bytes | None = None
     slots: int | None = None
@@ -132,6 +133,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     asks: bool = False
     keeps: tuple[str, ...] = ()
     wrap: str = ""
+    breaker: str = ""
 
 
 class OpenStep(Request):
@@ -172,6 +174,7 @@ class WorkerActor(RequestActor):
             encryption_key=chosen.encryption_key,
             load=load,
             open_store=open_store,
+            limiter=partial(peer or ray_peer, chosen.breaker) if chosen.breaker else None,
             observing=observing,
         )
         self._asking: EventLoopThread | None = None
@@ -218,7 +221,9 @@ class WorkerActor(RequestActor):
                 if identity in self._definitions or other.threads.active or other.threads.overdue
             }
             threads = StepThreads(compiled.limits.max_step_threads)
-            runner = self._runners[compiled.identity] = StepRunner(threads, compiled.limits.max_payload_bytes, self._child_definitions)
+            runner = self._runners[compiled.identity] = StepRunner(
+                threads, compiled.limits.max_payload_bytes, self._child_definitions, self._permits
+            )
         return runner
 
     def _overdue_threads(self) -> int:

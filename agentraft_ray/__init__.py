@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event, EventType
     from agentraft_ray.guard import Guard, GuardTrace
-    from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RetryPolicy
+    from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RateLimit, RetryPolicy
     from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, SyncStepContext, Task, Vote, step
     from agentraft_ray.result import RunResult, StepRun
     from agentraft_ray.taxonomy import Cost, VerificationResult
@@ -48,7 +48,7 @@ else:
             ),
             "events": "Event EventType",
             "guard": "Guard GuardTrace",
-            "limits": "Budget FreshCalibration Limits Price RetryPolicy",
+            "limits": "Budget FreshCalibration Limits Price RateLimit RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
             "client._coordinator": "Coordinator RunHandle",
@@ -88,6 +88,7 @@ __all__ = [
     "NonRetryableError",
     "Pipeline",
     "Price",
+    "RateLimit",
     "RedisCheckpointStore",
     "RetryPolicy",
     "RulesVerifier",

@@ -19,6 +19,7 @@ from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.local_breakers import LocalBreakers
 from agentraft_ray._runtime.observers import EventHook, Mirror
 from agentraft_ray._runtime.provider_guard import ProcessGuard
+from agentraft_ray._runtime.rate_limits import checked_rate_limits
 from agentraft_ray._runtime.step_runner import StepRunner
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
@@ -40,6 +41,7 @@ from agentraft_ray.limits import (
     OnBreakerOpen,
     OnUndecided,
     Price,
+    RateLimit,
     changed_limits,
     policy_of,
 )
@@ -87,6 +89,7 @@ class PolicyOptions(TypedDict, total=False):
     outage_timeout_s: float
     budget: Budget | None
     prices: Mapping[str, Price] | None
+    rate_limits: Mapping[str, RateLimit] | None
     require_model: bool
     require_calibration: FreshCalibration | None
     max_rollback_depth: int
@@ -113,6 +116,7 @@ def wrap(
     outage_timeout_s: float = 900.0,
     budget: Budget | None = None,
     prices: Mapping[str, Price] | None = None,
+    rate_limits: Mapping[str, RateLimit] | None = None,
     require_model: bool = False,
     require_calibration: FreshCalibration | None = None,
     max_rollback_depth: int = ROLLBACK_DEPTH,
@@ -149,6 +153,9 @@ def wrap(
         prices: Prices by model name or ``provider:model``, for gateways, self-hosted models and negotiated rates. They override list
             prices for agents, verifiers and child runs. A name also matches its dated versions. Changing prices does not change the
             pipeline's fingerprint.
+        rate_limits: Limits by name, shared by all runs of this process or cluster. A provider, a model,
+            ``provider:model`` or a host matches the model calls of agents and verifiers. Any name
+            matches ``ctx.call(rate_limit=name)``.
         require_model: Whether to raise an error instead of a warning if only rules would verify a HIGH step.
         require_calibration: The calibration that a model must have to verify HIGH steps. If it expires during a run, the run waits.
         max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to earlier steps.
@@ -200,6 +207,7 @@ def wrap(
         keep_rejected=keep_rejected,
         on_undecided=on_undecided,
         prices=checked_prices(prices),
+        rate_limits=checked_rate_limits(rate_limits),
         redact=redact,
     )
     hook = on_event or given.on_event

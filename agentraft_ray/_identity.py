@@ -18,9 +18,11 @@ __all__ = [
     "digest",
     "digest_of_parts",
     "idempotency_key",
+    "is_batch_run",
 ]
 
 _RUN_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
+_BATCH_RUN_ID = re.compile(r"[^.]+\.[0-9a-f]{24}(?:\.|$)")  # the batch's name and the row's key
 _DIGEST_BYTES = 32
 
 GENESIS = bytes(_DIGEST_BYTES)
@@ -47,6 +49,11 @@ def check_run_id(run_id: str) -> str:
 def check_run_ids(run_ids: list[str]) -> list[str]:
     """`check_run_id` for a batch."""
     return run_ids if all(map(_RUN_ID.fullmatch, run_ids)) else list(map(check_run_id, run_ids))
+
+
+def is_batch_run(run_id: str) -> bool:
+    """Return True for the run of a row of a batch, and for its child runs. They wait behind all others."""
+    return _BATCH_RUN_ID.match(run_id) is not None
 
 
 def digest(data: bytes | bytearray) -> bytes:

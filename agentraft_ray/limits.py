@@ -10,7 +10,7 @@ from typing import Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["Budget", "FreshCalibration", "Limits", "OnBreakerOpen", "OnUndecided", "Price", "ProviderLimits", "RetryPolicy"]
+__all__ = ["Budget", "FreshCalibration", "Limits", "OnBreakerOpen", "OnUndecided", "Price", "ProviderLimits", "RateLimit", "RetryPolicy"]
 
 OnBreakerOpen = Literal["park", "fail"]
 OnUndecided = Literal["ask", "fail"]
@@ -158,13 +158,40 @@ def policy_of(limits: Limits) -> Limits:
     return replace(limits, **{name: getattr(Limits, name) for name in DEPLOYMENT_LIMITS})
 
 
-@dataclass(frozen=True)
-class ProviderLimits:
-    """Limits on the requests of a verifier to one model, given as `LLMVerifier(limits=)`.
+@dataclass(frozen=True, kw_only=True)
+class RateLimit:
+    """A limit that all runs of a process or cluster share, given as `wrap(rate_limits=)`.
 
     Attributes:
-        max_concurrency: The maximum number of concurrent requests from each process.
-        max_waiting: The maximum number of requests that queue in each process. Further requests are retried later.
+        requests_per_minute: The maximum number of requests in any 60 seconds. They are spaced evenly.
+        tokens_per_minute: The maximum number of input and output tokens in any 60 seconds. Requests
+            in flight count with an estimate.
+        max_concurrency: The maximum number of calls in flight.
+
+    Raises:
+        InvalidConfig: No field is set, or a value is not a positive integer.
+    """
+
+    requests_per_minute: int | None = None
+    tokens_per_minute: int | None = None
+    max_concurrency: int | None = None
+
+    def __post_init__(self) -> None:
+        given = {field.name: value for field in fields(self) if (value := getattr(self, field.name)) is not None}
+        if not given:
+            raise InvalidConfig("RateLimit must set requests_per_minute, tokens_per_minute or max_concurrency, got none of them.")
+        for name, value in given.items():
+            if isinstance(value, bool) or not isinstance(value, int) or value < 1:
+                raise InvalidConfig(f"RateLimit.{name} must be a positive integer, got {value!r}.")
+
+
+@dataclass(frozen=True)
+class ProviderLimits:
+    """The connection settings of a verifier, given as `LLMVerifier(limits=)`. See also `RateLimit`.
+
+    Attributes:
+        max_connections: The size of each process's pool of connections to the model.
+        max_waiting: The maximum number of requests that wait for a connection. Further requests are retried later.
         call_timeout_s: The time limit for one request, in seconds.
         connect_timeout_s: The time limit for opening a connection, in seconds.
         thinking_tokens: Output tokens added to `max_tokens` for a model whose reasoning cannot be disabled.
@@ -175,7 +202,7 @@ class ProviderLimits:
         InvalidConfig: A value is out of range.
     """
 
-    max_concurrency: int = 64
+    max_connections: int = 64
     max_waiting: int = 2_000
     call_timeout_s: float = 60.0
     connect_timeout_s: float = 5.0

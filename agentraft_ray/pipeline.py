@@ -111,6 +111,7 @@ class JournalOperations(Protocol):
         key: str | None,
         on_outage: str,
         kind: str,
+        rate_limit: str | None,
     ) -> Any: ...
 
     def once(
@@ -225,6 +226,7 @@ class StepContext(_BaseContext):
         key: str | None = None,
         on_outage: OnOutage = "wait",
         kind: Literal["tool", "model"] = "tool",
+        rate_limit: str | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -239,6 +241,7 @@ class StepContext(_BaseContext):
         key: str | None = None,
         on_outage: OnOutage = "wait",
         kind: Literal["tool", "model"] = "tool",
+        rate_limit: str | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -253,6 +256,7 @@ class StepContext(_BaseContext):
         key: str | None = None,
         on_outage: OnOutage = "wait",
         kind: Literal["tool", "model"] = "tool",
+        rate_limit: str | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -267,6 +271,7 @@ class StepContext(_BaseContext):
         key: str | None = None,
         on_outage: OnOutage = "wait",
         kind: Literal["tool", "model"] = "tool",
+        rate_limit: str | None = None,
     ) -> Coroutine[Any, Any, T]: ...
     def call(  # type: ignore[misc]  # mypy cannot match `*Ts` in the overloads with `Any`
         self,
@@ -280,6 +285,7 @@ class StepContext(_BaseContext):
         key: str | None = None,
         on_outage: OnOutage = "wait",
         kind: Literal["tool", "model"] = "tool",
+        rate_limit: str | None = None,
         **unknown: Never,
     ) -> Any:
         """Call `fn(*args, **kwargs)` and record the outcome, or return the outcome that is already recorded.
@@ -300,6 +306,8 @@ class StepContext(_BaseContext):
                 recorded and raised like any other.
             kind: Pass "model" if a model generates the result, so that verifiers do not treat it as a source. A call that spends tokens
                 or contains a model call is never a source either.
+            rate_limit: A key of ``wrap(rate_limits=)``. Each run of `fn` waits for that limit, which
+                counts toward neither `timeout_s` nor the step's timeout. Report tokens with `spend`.
 
         Returns:
             The result of `fn`.
@@ -314,7 +322,16 @@ class StepContext(_BaseContext):
         if self.host is None:  # a step that is called by hand, as in its tests
             return _by_hand(partial(fn, **kwargs or {}), args)
         return self.host.journal.call(
-            fn, args, kwargs or {}, verify=verify, timeout_s=timeout_s, name=name, key=key, on_outage=on_outage, kind=kind
+            fn,
+            args,
+            kwargs or {},
+            verify=verify,
+            timeout_s=timeout_s,
+            name=name,
+            key=key,
+            on_outage=on_outage,
+            kind=kind,
+            rate_limit=rate_limit,
         )
 
     @overload
@@ -538,6 +555,7 @@ if TYPE_CHECKING:
             key: str | None = None,
             on_outage: OnOutage = "wait",
             kind: Literal["tool", "model"] = "tool",
+            rate_limit: str | None = None,
         ) -> T: ...
         @overload
         def call(
@@ -552,6 +570,7 @@ if TYPE_CHECKING:
             key: str | None = None,
             on_outage: OnOutage = "wait",
             kind: Literal["tool", "model"] = "tool",
+            rate_limit: str | None = None,
         ) -> T: ...
         @overload
         def call(
@@ -566,6 +585,7 @@ if TYPE_CHECKING:
             key: str | None = None,
             on_outage: OnOutage = "wait",
             kind: Literal["tool", "model"] = "tool",
+            rate_limit: str | None = None,
         ) -> T: ...
         @overload
         def call(
@@ -580,6 +600,7 @@ if TYPE_CHECKING:
             key: str | None = None,
             on_outage: OnOutage = "wait",
             kind: Literal["tool", "model"] = "tool",
+            rate_limit: str | None = None,
         ) -> T: ...
         def call(self, *_: Any, **__: Any) -> Any: ...  # type: ignore[misc]
 

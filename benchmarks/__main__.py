@@ -19,6 +19,7 @@ PROGRAMS = {
     "performance": "What does a step cost, here and in other systems?",
     "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
     "idle": "How much CPU does an idle cluster use?",
+    "rate-limits": "Does a rate limit hold across workers, and is it used in full?",
     "verifiers": "How well and how fast are outputs judged?",
     "actions": "Which failed runs and wrong writes of real agents are caught?",
 }
@@ -27,6 +28,7 @@ _EXTRAS = {
     "faults": ("bench",),
     "chaos": ("cluster",),
     "idle": ("bench", "cluster"),
+    "rate-limits": ("cluster", "openai"),
     "verifiers": ("bench", "grounding"),
     "actions": ("grounding",),
 }

@@ -415,10 +415,13 @@ class Deployment:
         """A worker for the steps of a group, which run one at a time, or ("") for those that demand nothing."""
         spec, key = self._spec, self._spec.encryption_key.encode() or None
         num_cpus, num_gpus, resources, isolate = names.demands_of(group)
+        breaker = names.breaker(self._settings.name)
         if isolate:
-            chosen = WorkerSettings(None, 1, ends_after_s=_ISOLATED_ENDS_AFTER_S, asks=True, keeps=self._settings.isolated_keys)
+            chosen = WorkerSettings(
+                None, 1, ends_after_s=_ISOLATED_ENDS_AFTER_S, asks=True, keeps=self._settings.isolated_keys, breaker=breaker
+            )
         else:
-            chosen = WorkerSettings(encode(spec.store), 1 if group else None, encryption_key=key, wrap=_WRAP)
+            chosen = WorkerSettings(encode(spec.store), 1 if group else None, encryption_key=key, wrap=_WRAP, breaker=breaker)
         args = (encode(chosen),)
         if not group:
             num_cpus = self._settings.worker_cpus

@@ -1,4 +1,4 @@
-"""The breaker actor, which owns the state of all circuit breakers of a cluster.
+"""The breaker actor, which owns the state of all circuit breakers and rate limits of a cluster.
 
 State changes and probes are saved to the store before any client learns of them. Outcomes in closed scopes are saved within a second. While
 the store is unavailable, the actor works from memory, and `stats` shows it.
@@ -17,9 +17,12 @@ from typing import Any, Protocol
 import msgspec
 
 from agentraft_ray._outages import SCOPE
+from agentraft_ray._providers.rate_limiter import RateLimiter
 from agentraft_ray.actors.breaker.messages import BreakerSettings, ScopeState, SyncReply, SyncRequest
+from agentraft_ray.actors.breaker.rate_limits import RECONNECT_GRACE_S, LimiterSession
 from agentraft_ray.actors.control import ControlledActor, Figures
 from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.peer import Channel
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, ScopeStatus
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -69,6 +72,20 @@ class BreakerActor(ControlledActor):
         self._stale = False  # whether outcomes came since the last write
         self._writer: asyncio.Task[None] | None = None
         self._counts = {"reports": 0, "outcomes": 0, "probes": 0, "writes": 0, "store_failures": 0}
+        self._limiter = RateLimiter()
+        self._has_reconnects = False
+
+    def open_channel(self, channel: Channel, is_reconnect: bool) -> LimiterSession:
+        """Accept the channel on which a worker or verifier requests permits under rate limits."""
+        self.at_work()
+        if is_reconnect and not self._has_reconnects:  # this actor has probably restarted
+            self._has_reconnects = True
+            self._limiter.pause(RECONNECT_GRACE_S)
+        return LimiterSession(self._limiter, channel)
+
+    async def unused_rate_limits(self, names: list[str]) -> list[str]:
+        """Return the names under which no permit has been requested."""
+        return self._limiter.unused(names)
 
     async def sync(self, data: bytes) -> bytes:
         """Apply an encoded `SyncRequest`, and return an encoded `SyncReply`."""

@@ -13,7 +13,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
+from agentraft_ray._identity import is_batch_run
 from agentraft_ray._protocol.messages import StepRaised, VerdictReturned
+from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.rpc.messages import (
     MAX_UNACKNOWLEDGED,
@@ -123,9 +125,9 @@ class Pool:
 
     def send(self, request: AnyRequest, *, alone: bool = False, is_quick: bool = False) -> None:
         """Queue a request; it leaves when the caller has queued all that it has now. `alone`: to a peer that does nothing else.
-        `is_quick`: its work takes less time than a message."""
+        `is_quick`: its work takes less time than a message. The requests of batches wait behind all others."""
         self._are_quick = is_quick and (self._are_quick or not self.queue)
-        (self.alone if alone else self.queue).append(request)
+        enqueue(self.alone if alone else self.queue, request, _is_batch)
         if not self._is_waking:
             self._is_waking = True
             asyncio.get_running_loop().call_soon(self.wake)
@@ -534,6 +536,10 @@ class PoolPeer:
                 await self.actor.call("cancel", self.pool.client, tickets)
         except (PeerLost, AgentRaftError, TimeoutError) as error:
             _log.debug("a cancelled request may still run: %s", error)
+
+
+def _is_batch(request: AnyRequest) -> bool:
+    return is_batch_run(request.run_id)
 
 
 def _refused(request: AnyRequest, why: str) -> Answered:

@@ -66,20 +66,23 @@ MAX_ADAPTATIONS = 8  # request options that a server may reject before the reque
 _THINKING_TAG = re.compile(r"\s*[<\[◁]")  # such as <think>, if the server leaves the thinking in the text
 
 
-async def complete(config: ProviderConfig, system: str, user: str, left_s: float) -> Completion | VerifierFault:
-    """One request to a model, through its rate limiter, answered within `left_s` seconds. Never raises but for a cancellation.
+async def complete(config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0) -> Completion | VerifierFault:
+    """One request to a model, through its endpoint, answered within `left_s` seconds. Never raises but for a cancellation.
 
     What a server says that it does not know is left out, and remembered; that takes another request at once.
+    `max_tokens` is the most that it can use, for rate limits.
     """
 
     async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
         return await _send(client, current_visit().connections, config, system, user, timeout_s)
 
-    return await call(config, send, left_s)
+    return await call(config, send, left_s, max_tokens)
 
 
-async def call(config: ProviderConfig, send: Callable[[Any, float], Awaitable[T | VerifierFault]], left_s: float) -> T | VerifierFault:
-    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limiter and breaker of `config.endpoint`."""
+async def call(
+    config: ProviderConfig, send: Callable[[Any, float], Awaitable[T | VerifierFault]], left_s: float, max_tokens: int = 0
+) -> T | VerifierFault:
+    """Run ``send(client, timeout_s)`` with the provider's shared client, through the rate limits and breaker of `config.endpoint`."""
     known = PROVIDERS.get(config.provider)
     if known is None:
         raise InvalidConfig(f"unknown provider {config.provider!r}: use one of {', '.join(PROVIDERS)}, or pass complete_fn=")
@@ -91,8 +94,8 @@ async def call(config: ProviderConfig, send: Callable[[Any, float], Awaitable[T 
             client = await connections.client(config.client_key, lambda: _open(known, config))
         except Exception as error:  # noqa: BLE001 - the boundary: an SDK refuses what it was made with
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
-        limiter = connections.rate_limiter(config.endpoint, config.limits)
-        return await limiter.ask(connections.guard, partial(send, client), max(0.0, left_s - (time.monotonic() - started)))
+        endpoint, left_s = connections.endpoint(config.endpoint, config.limits), max(0.0, left_s - (time.monotonic() - started))
+        return await endpoint.ask(connections.guard, partial(send, client), left_s, config.limit_names, max_tokens)
 
 
 def output_limit(config: ProviderConfig) -> int:

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from agentraft_ray._outages import outage_of, retry_after_s
+from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
@@ -65,9 +66,14 @@ class ProviderConfig:
 
     @cached_property
     def endpoint(self) -> str:
-        """The name of its rate limiter: ``provider:model``, and its address."""
+        """The name of its connections and breaker: ``provider:model``, and its address."""
         where = urlsplit(self.base_url).netloc.rpartition("@")[2] if self.base_url else self.region
         return f"{self.provider}:{self.model}@{where}" if where else f"{self.provider}:{self.model}"
+
+    @cached_property
+    def limit_names(self) -> tuple[str, ...]:
+        """The names of the rate limits that apply to its requests."""
+        return tuple(model_names(self.provider, self.model, self.base_url or f"//{OFFICIAL_HOSTS.get(self.provider, '')}"))
 
     @cached_property
     def client_key(self) -> tuple[object, ...]:

@@ -54,8 +54,8 @@ _KINDS = {
 async def open_client(config: ProviderConfig) -> BedrockClient:
     """A client of the region, or the endpoint, that `config` names."""
     limits = config.limits
-    advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_concurrency=)."
-    threads = ThreadPool("agentraft-bedrock", limits.max_concurrency, advice, idle_timeout_s=_THREAD_IDLE_S)
+    advice = "Cancelled requests keep their threads until Bedrock responds. Raise ProviderLimits(max_connections=)."
+    threads = ThreadPool("agentraft-bedrock", limits.max_connections, advice, idle_timeout_s=_THREAD_IDLE_S)
     return BedrockClient(await threads.run(_make, config), threads)
 
 
@@ -88,7 +88,7 @@ def _make(config: ProviderConfig) -> Any:
             retries={"total_max_attempts": 1, "mode": "standard"},
             read_timeout=limits.call_timeout_s,
             connect_timeout=limits.connect_timeout_s,
-            max_pool_connections=limits.max_concurrency,
+            max_pool_connections=limits.max_connections,
             signature_version=None if config.api_key is None else "bearer",
         ),
     )
@@ -125,7 +125,7 @@ class BedrockClient:
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
-        """Send one Converse request. The rate limiter enforces `timeout_s`."""
+        """Send one Converse request. The endpoint enforces `timeout_s`."""
         response = await self.invoke("converse", _request(config, traits, system, user), "stopReason", config.endpoint)
         return response if isinstance(response, VerifierFault) else read(_completion, response, config.endpoint)
 

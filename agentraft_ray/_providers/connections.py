@@ -1,4 +1,4 @@
-"""The provider connections of one event loop: a rate limiter and a client for each, created once and closed with the loop, and the engines
+"""The provider connections of one event loop: an endpoint and a client for each, created once and closed with the loop, and the engines
 of local models.
 
 A client costs far more than a call: it reads certificates, and Bedrock's the description of the whole service.
@@ -12,8 +12,8 @@ from collections.abc import AsyncGenerator, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
 
+from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
 from agentraft_ray._providers.models import ModelTraits
-from agentraft_ray._providers.rate_limiter import EndpointGuard, LocalGuard, RateLimiter
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["ProviderClient", "ProviderConnections", "Visit", "connections_here", "current_visit", "guard_process", "visiting"]
@@ -27,13 +27,13 @@ class ProviderClient(Protocol):
 
 
 class ProviderConnections:
-    """Rate limiters and clients of one event loop. Without its own `guard`, that of the process applies (see `guard_process`). `engines` =
+    """Endpoints and clients of one event loop. Without its own `guard`, that of the process applies (see `guard_process`). `engines` =
     who runs those of local models, where it is not the process itself."""
 
     def __init__(self, guard: EndpointGuard | None = None, engines: Any = None) -> None:
         self.engines = engines
-        self.rate_limiters: dict[str, RateLimiter] = {}
-        self.traits: dict[str, ModelTraits] = {}  # by rate limiter, without the settings that its server does not know
+        self.endpoints: dict[str, Endpoint] = {}
+        self.traits: dict[str, ModelTraits] = {}  # by endpoint, without the settings that its server does not know
         self._guard = guard
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}
@@ -44,11 +44,11 @@ class ProviderConnections:
         """Who says whether a request may be sent."""
         return self._guard or _process_guard or self._own
 
-    def rate_limiter(self, name: str, limits: ProviderLimits) -> RateLimiter:
-        """The rate limiter of this name; its limits are those of its first use."""
-        found = self.rate_limiters.get(name)
+    def endpoint(self, name: str, limits: ProviderLimits) -> Endpoint:
+        """The endpoint of this name; its limits are those of its first use."""
+        found = self.endpoints.get(name)
         if found is None:
-            found = self.rate_limiters[name] = RateLimiter(name, limits)
+            found = self.endpoints[name] = Endpoint(name, limits)
         return found
 
     async def client(self, key: Hashable, make: Maker) -> ProviderClient:
@@ -126,7 +126,7 @@ _process_guard: EndpointGuard | None = None
 
 
 def guard_process(guard: EndpointGuard) -> None:
-    """Set `guard` for all rate limiters of this process that have no other guard; the first one stays."""
+    """Set `guard` for all endpoints of this process that have no other guard; the first one stays."""
     global _process_guard  # noqa: PLW0603 - providers limit accounts, not event loops: all loops share it
     if _process_guard is None:
         _process_guard = guard

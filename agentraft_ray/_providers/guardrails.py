@@ -80,7 +80,7 @@ class Assessment:
 async def apply_guardrail(
     config: ProviderConfig, guardrail_id: str, version: str, request: GroundingRequest, timeout_s: float
 ) -> Assessment | VerifierFault:
-    """Send one request through the rate limiter and breaker of `config.endpoint`."""
+    """Send one request through the rate limits and breaker of `config.endpoint`."""
     texts = {"grounding_source": request.source, "query": request.query, "guard_content": request.content}
     parameters = {
         "guardrailIdentifier": guardrail_id,

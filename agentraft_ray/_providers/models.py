@@ -7,10 +7,21 @@ that is left out from then on (`adapted`).
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from enum import Enum
 from typing import NamedTuple
 
-__all__ = ["DEFAULT_MODELS", "Mechanism", "ModelTraits", "Thinking", "accepts_temperature", "adapted", "traits_of"]
+__all__ = [
+    "BEDROCK_ID",
+    "DEFAULT_MODELS",
+    "Mechanism",
+    "ModelTraits",
+    "Thinking",
+    "accepts_temperature",
+    "adapted",
+    "model_keys",
+    "traits_of",
+]
 
 # Small, cheap models: a verdict is a short text. Named by what their providers list as current in November 2026.
 DEFAULT_MODELS: dict[str, str] = {
@@ -161,3 +172,20 @@ def adapted(provider: str, traits: ModelTraits, said: str) -> ModelTraits | None
 def accepts_temperature(provider: str, model: str) -> bool:
     """Whether the table has the model take a temperature."""
     return traits_of(provider, model).temperature
+
+
+BEDROCK_ID = re.compile(
+    r"(?:[a-z-]+\.)?(?P<unrouted>(?:ai21|amazon|anthropic|cohere|deepseek|google|meta|mistral|openai|qwen|writer)\."
+    r"(?P<name>[a-z].*?)(?:-v\d+(?::\d+)?)?)"
+)
+_DATE_SUFFIX = re.compile(r"[-@](?:\d{4}-\d{2}-\d{2}|\d{8}|[01]\d[0-3]\d|00\d|latest)$")
+
+
+def model_keys(provider: str, models: list[str]) -> Iterator[str]:
+    """Yield the keys under which a user may have listed a model, most specific first."""
+    names = [*models, *(model.rpartition("/")[2] for model in models)]
+    for found in [BEDROCK_ID.fullmatch(name) for name in names]:
+        names += found.group("unrouted", "name") if found else ()
+    for name in dict.fromkeys([*names, *(_DATE_SUFFIX.sub("", name) for name in names)]):
+        yield f"{provider}:{name}"
+        yield name

@@ -1,222 +1,253 @@
-"""Rate limiters, one per provider and model. Each bounds and paces the requests to its model, so that a slow model delays no other."""
+"""The rate limiter: it decides when a request may start under a set of named limits.
+
+One instance serves a process, one serves a cluster, and each verifier endpoint has one for its
+connections. See docs/decisions/0057-named-rate-limits.md.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import Literal, Protocol, TypeVar
+import heapq
+import itertools
+import math
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple
 
-from agentraft_ray._providers.base import is_shared_context_full
-from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.limits import RateLimit
 
-__all__ = ["EndpointGuard", "LocalGuard", "Outcome", "RateLimiter"]
+__all__ = ["MAX_TRANSIT_S", "LimitClaim", "LimitDemand", "Priority", "RateLimiter", "Reservation"]
 
-T = TypeVar("T")  # what a request is answered with, if not with a fault
-Outcome = Literal["success", "failure", "released"]
+WINDOW_S = 60.0
+MAX_TRANSIT_S = 5.0
+"""A server is assumed to have counted a request this long after its grant, or when it responds."""
 
-_FAILURES = frozenset({FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED, FaultKind.AUTH})
-_SHUTS = frozenset({FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED})
-
-_GRACE_S = 2.0  # a request waits through a shorter pause; a longer one suspends the step
-_BUSY_RETRY_S = 5.0  # the retry delay of a request that found the queue full
-_MAX_RETRY_AFTER_S = 24 * 3600.0  # the longest Retry-After that is honored
-# Pauses for responses without Retry-After. The pause for a rate limit doubles each time.
-RATE_LIMIT_PAUSE_S = 2.0
-_MAX_RATE_LIMIT_PAUSE_S = 60.0
-QUOTA_PAUSE_S = 300.0
-_SERIAL_S = 300.0  # how long requests are sent one at a time after they have overfilled a shared context
+_BURST_S = 1.0  # providers enforce a limit per minute over shorter periods too
+_ESTIMATE_SAMPLES = 32
 
 
-class EndpointGuard(Protocol):
-    """Decides whether a rate limiter may send requests: the breakers of this process, or those of its cluster."""
+class Priority(IntEnum):
+    """The order in which waiting requests start. Verdicts come first, because they finish steps."""
 
-    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """A permit for one request, to be returned; or a float: the seconds until it makes sense to ask again."""
-
-    def leave(self, leave: object, outcome: Outcome) -> None:
-        """The outcome: "success" (the provider answered, whatever it said), "failure" or "released" (unknown)."""
-
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """The provider asks for a pause of so long; after it, one request tries."""
+    IMMEDIATE = 0  # the request cannot wait or has already started, so it is only counted
+    CONTINUATION = 1  # a further request of a call that holds a slot
+    VERDICT = 2
+    CALL = 3
+    BATCH_VERDICT = 4
+    BATCH_CALL = 5
 
 
-class LocalGuard:
-    """For a verifier outside of a run: it only remembers until when a model is paused."""
+class LimitClaim(NamedTuple):
+    """One request under one limit. Without `needs_slot`, it counts only as a request per minute."""
+
+    name: str
+    limit: RateLimit
+    needs_slot: bool = True
+
+
+class LimitDemand(NamedTuple):
+    """The claims of one request, which are granted together.
+
+    Attributes:
+        tokens: An upper bound on its tokens, or None to estimate them from earlier requests.
+    """
+
+    claims: tuple[LimitClaim, ...]
+    priority: Priority
+    tokens: int | None = None
+
+
+@dataclass(eq=False, slots=True)
+class _Entry:
+    """A granted request in the sliding window of one name."""
+
+    requests: int
+    tokens: int
+    is_expired: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class Reservation:
+    """A demand that is waiting, or has been granted. Pass it to `RateLimiter.release` once."""
+
+    demand: LimitDemand
+    on_grant: Callable[[], None]
+    number: int
+    entries: list[_Entry] = field(default_factory=list)  # one per claim, after the grant
+
+
+class _Usage:
+    """The recent requests under one name. Times are those of the event loop's clock."""
 
     def __init__(self) -> None:
-        self._shut_until: dict[str, float] = {}
+        self.in_flight = 0
+        self._requests = 0
+        self._tokens = 0
+        self._expiries: list[tuple[float, int, _Entry]] = []  # a heap; an entry's earliest time counts
+        self._numbers = itertools.count()
+        self._next_request_at = -math.inf
+        self._next_tokens_at = -math.inf
+        self._samples: deque[int] = deque(maxlen=_ESTIMATE_SAMPLES)
 
-    async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
-        """See `EndpointGuard`."""
-        left_s = self._shut_until.get(endpoint, 0.0) - asyncio.get_running_loop().time()
-        return left_s if left_s > 0 else endpoint
+    def ready_at(self, claim: LimitClaim, demand: LimitDemand, now: float) -> float:
+        """Return the earliest time at which the claim may fit, or infinity until a release."""
+        self._expire(now)
+        limit, times = claim.limit, [now]
+        if limit.requests_per_minute is not None:
+            times.append(self._next_request_at)
+            if self._requests >= limit.requests_per_minute:
+                times.append(self._expiries[0][0])
+        if claim.needs_slot and limit.max_concurrency is not None and self.in_flight >= limit.max_concurrency:
+            return math.inf
+        if claim.needs_slot and limit.tokens_per_minute is not None:
+            if demand.tokens is None and not self._samples and self.in_flight:
+                return math.inf  # the first response supplies the estimate
+            if self._tokens and self._tokens + self._estimate(demand) > limit.tokens_per_minute:
+                times.append(self._expiries[0][0])
+            if demand.priority >= Priority.BATCH_VERDICT:  # a burst would leave nothing for a minute
+                times.append(self._next_tokens_at)
+        return max(times)
 
-    def leave(self, leave: object, outcome: Outcome) -> None:
-        """See `EndpointGuard`."""
+    def start(self, claim: LimitClaim, demand: LimitDemand, now: float) -> _Entry:
+        """Count a request that starts now."""
+        self._expire(now)
+        limit, entry = claim.limit, _Entry(1, self._estimate(demand) if claim.needs_slot else 0)
+        self.in_flight += claim.needs_slot
+        self._add(entry, now + MAX_TRANSIT_S + WINDOW_S)
+        if limit.requests_per_minute is not None:
+            self._next_request_at = max(self._next_request_at, now - _BURST_S) + WINDOW_S / limit.requests_per_minute
+        self._next_tokens_at = max(self._next_tokens_at, now - _BURST_S)
+        self._pace_tokens(limit, entry.tokens)
+        return entry
 
-    def shut(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
-        """See `EndpointGuard`."""
-        self._shut_until[endpoint] = asyncio.get_running_loop().time() + for_s
+    def finish(self, claim: LimitClaim, demand: LimitDemand, entry: _Entry, tokens: int | None, now: float) -> None:
+        """Free the slot of a request and, if it has a response, replace its estimate."""
+        self.in_flight -= claim.needs_slot
+        if tokens is None:
+            return
+        if not claim.needs_slot:
+            tokens = 0
+        elif demand.tokens is None:
+            self._samples.append(tokens)
+        self._pace_tokens(claim.limit, tokens - entry.tokens)
+        if entry.is_expired:
+            self._add(_Entry(0, max(0, tokens - entry.tokens)), now + WINDOW_S)
+            return
+        self._tokens += tokens - entry.tokens
+        entry.tokens = tokens
+        heapq.heappush(self._expiries, (now + WINDOW_S, next(self._numbers), entry))
+
+    def _estimate(self, demand: LimitDemand) -> int:
+        return math.ceil(sum(self._samples) / max(1, len(self._samples))) if demand.tokens is None else demand.tokens
+
+    def _pace_tokens(self, limit: RateLimit, tokens: int) -> None:
+        if limit.tokens_per_minute is not None:
+            self._next_tokens_at += WINDOW_S * tokens / limit.tokens_per_minute
+
+    def _add(self, entry: _Entry, expires_at: float) -> None:
+        self._requests += entry.requests
+        self._tokens += entry.tokens
+        heapq.heappush(self._expiries, (expires_at, next(self._numbers), entry))
+
+    def _expire(self, now: float) -> None:
+        while self._expiries and self._expiries[0][0] <= now:
+            entry = heapq.heappop(self._expiries)[2]
+            if not entry.is_expired:
+                entry.is_expired = True
+                self._requests -= entry.requests
+                self._tokens -= entry.tokens
 
 
 class RateLimiter:
-    """The requests of one event loop to one model. `name` = ``provider:model``, and where it is if that is not the usual place.
+    """The queue and the usage of any number of named limits. It belongs to one event loop.
 
-    `window` limits the concurrent requests: all that the limits allow at first, one after a failure of the provider that affects everyone,
-    and twice as many after every success. The others wait in order.
+    Demands start in the order of their priority, and then of their arrival. A demand that must wait
+    holds back later ones only under the names that it is waiting for. Usage is shared by name, and
+    each demand is compared with the limits that it carries.
+
+    Attributes:
+        overrides: Limits that replace those of the demands, by name. A change applies from the next
+            request or release.
     """
 
-    def __init__(self, name: str, limits: ProviderLimits) -> None:
-        self.name = name
-        self.limits = limits
-        self.window = limits.max_concurrency
-        self.in_flight = 0
-        self._waiting: deque[asyncio.Future[VerifierFault | None]] = deque()
-        self._limited_in_a_row = 0
-        self._serial_until = 0.0  # on the event loop's clock
-        self._why = ""  # what shut it last, as far as this process knows
+    def __init__(self) -> None:
+        self.overrides: dict[str, RateLimit] = {}
+        self._usage: defaultdict[str, _Usage] = defaultdict(_Usage)
+        self._queues: dict[tuple[Priority, tuple[LimitClaim, ...]], OrderedDict[Reservation, None]] = {}
+        self._numbers = itertools.count()
+        self._requested: set[str] = set()
+        self._paused_until = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
 
-    @property
-    def waiting(self) -> int:
-        """How many requests wait for room."""
-        return len(self._waiting)
+    def request(self, demand: LimitDemand, on_grant: Callable[[], None]) -> Reservation:
+        """Queue a demand. `on_grant` is called when it may start, possibly before this returns."""
+        reservation = Reservation(demand, on_grant, next(self._numbers))
+        self._requested.update(claim.name for claim in demand.claims)
+        self._queues.setdefault((demand.priority, demand.claims), OrderedDict())[reservation] = None
+        self._dispatch()
+        return reservation
 
-    async def ask(self, guard: EndpointGuard, send: Callable[[float], Awaitable[T | VerifierFault]], left_s: float) -> T | VerifierFault:
-        """The answer of `send(seconds that it may take)`, once there is a free slot and a permit; a fault if there is none in `left_s`."""
+    def release(self, reservation: Reservation, tokens: int | None = None) -> None:
+        """End or withdraw a demand. `tokens` is its usage, or None if it got no complete response."""
+        demand, now = reservation.demand, asyncio.get_running_loop().time()
+        if reservation.entries:
+            for claim, entry in zip(demand.claims, reservation.entries, strict=True):
+                self._usage[claim.name].finish(claim, demand, entry, tokens, now)
+        else:
+            self._dequeue(reservation)
+        self._dispatch()
+
+    def pause(self, seconds: float) -> None:
+        """Grant only immediate demands for this long."""
+        self._paused_until = asyncio.get_running_loop().time() + seconds
+
+    def in_flight(self, name: str) -> int:
+        """Return the number of slots that are taken under a name."""
+        return self._usage[name].in_flight
+
+    def unused(self, names: list[str]) -> list[str]:
+        """Return the names that no demand has claimed so far."""
+        return [name for name in names if name not in self._requested]
+
+    def _dispatch(self) -> None:
         loop = asyncio.get_running_loop()
-        ends_at = loop.time() + left_s
-        refused = await self._room(ends_at)
-        if refused is not None:
-            return refused
-        try:
-            leave = await self._leave_of(guard, ends_at)
-            if isinstance(leave, VerifierFault):
-                return leave
-            outcome: Outcome = "released"
-            try:
-                timeout_s = min(self.limits.call_timeout_s, ends_at - loop.time())
-                if timeout_s <= 0:
-                    return self._busy("there was no time left")
-                answer = await self._in_time(send, timeout_s)
-                answer, outcome = self._learn(guard, answer)
-                return answer
-            finally:
-                guard.leave(leave, outcome)
-        finally:
-            self._give_room()
+        now = loop.time()
+        while isinstance(found := self._next(now), Reservation):
+            self._dequeue(found)
+            found.entries = [self._usage[claim.name].start(claim, found.demand, now) for claim in found.demand.claims]
+            found.on_grant()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None if found == math.inf else loop.call_at(found, self._dispatch)
 
-    # --- room ----------------------------------------------------------------------------------------------------------------
+    def _next(self, now: float) -> Reservation | float:
+        """Return the first reservation that may start, or else the time to check again."""
+        heads = sorted((next(iter(queue)) for queue in self._queues.values()), key=lambda head: (head.demand.priority, head.number))
+        blocked: set[str] = set()
+        wake_at = math.inf
+        for head in heads:
+            demand = head.demand
+            if demand.priority is Priority.IMMEDIATE:
+                return head
+            if now < self._paused_until:
+                return self._paused_until
+            waits = {claim.name: at for claim in demand.claims if (at := self._ready_at(claim, demand, now)) > now}
+            # A claim without a slot may overtake: an earlier demand could be waiting for its caller.
+            if not waits and not any(claim.needs_slot and claim.name in blocked for claim in demand.claims):
+                return head
+            blocked.update(waits)
+            wake_at = min([wake_at, *waits.values()])
+        return wake_at
 
-    async def _room(self, ends_at: float) -> VerifierFault | None:
-        """Wait for room; the fault that refuses it."""
-        if self.in_flight < self.window and not self._waiting:
-            self.in_flight += 1
-            return None
-        if len(self._waiting) >= self.limits.max_waiting:
-            return self._busy(f"{len(self._waiting)} requests wait already")
-        turn: asyncio.Future[VerifierFault | None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(turn)
-        try:
-            async with asyncio.timeout_at(ends_at):
-                return await turn
-        except TimeoutError:
-            if turn.done() and not turn.cancelled():
-                return turn.result()
-            return self._busy("there was no room in time")
-        except asyncio.CancelledError:
-            if turn.done() and not turn.cancelled() and turn.result() is None:
-                self._give_room()
-            raise
-        finally:
-            if not turn.done() or turn.cancelled():
-                self._waiting = deque(one for one in self._waiting if one is not turn)
+    def _ready_at(self, claim: LimitClaim, demand: LimitDemand, now: float) -> float:
+        if claim.name in self.overrides:
+            claim = claim._replace(limit=self.overrides[claim.name])
+        return self._usage[claim.name].ready_at(claim, demand, now)
 
-    def _give_room(self) -> None:
-        self.in_flight -= 1
-        while self._waiting and self.in_flight < self.window:
-            turn = self._waiting.popleft()
-            if not turn.done():
-                self.in_flight += 1
-                turn.set_result(None)
-
-    def _busy(self, why: str) -> VerifierFault:
-        return VerifierFault(FaultKind.BUSY, f"nothing was sent: {why}", self.name, _BUSY_RETRY_S)
-
-    # --- permits ---------------------------------------------------------------------------------------------------------------
-
-    async def _leave_of(self, guard: EndpointGuard, ends_at: float) -> object | VerifierFault:
-        """The permit to send; while one is about to be issued, wait for it. If it is refused, those that wait behind get the same
-        answer."""
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                async with asyncio.timeout_at(ends_at):
-                    answer = await guard.enter(self.name, self.limits)
-            except TimeoutError:
-                return self._shut_fault(_BUSY_RETRY_S)
-            if not isinstance(answer, float):
-                return answer
-            self.window = 1
-            if answer > _GRACE_S or loop.time() + answer > ends_at:
-                shut = self._shut_fault(answer)
-                self._turn_away(shut)
-                return shut
-            await asyncio.sleep(answer)
-
-    def _turn_away(self, fault: VerifierFault) -> None:
-        waiting, self._waiting = self._waiting, deque()
-        for turn in waiting:
-            if not turn.done():
-                turn.set_result(fault)
-
-    def _shut_fault(self, retry_after_s: float) -> VerifierFault:
-        why = f" after: {self._why}" if self._why else ""
-        return VerifierFault(FaultKind.CLOSED, f"nothing was sent: it is given a rest{why}", self.name, retry_after_s)
-
-    # --- what comes of it ----------------------------------------------------------------------------------------------------
-
-    async def _in_time(self, send: Callable[[float], Awaitable[T | VerifierFault]], timeout_s: float) -> T | VerifierFault:
-        try:
-            async with asyncio.timeout(timeout_s) as timer:
-                return await send(timeout_s)
-        except TimeoutError:
-            if not timer.expired():
-                raise
-            return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", self.name)
-
-    def _learn(self, guard: EndpointGuard, answer: T | VerifierFault) -> tuple[T | VerifierFault, Outcome]:
-        """The answer, with the time to ask again if it pauses the provider, and its outcome for the breaker."""
-        now = asyncio.get_running_loop().time()
-        if not isinstance(answer, VerifierFault):
-            self.window = 1 if now < self._serial_until else min(self.limits.max_concurrency, 2 * self.window)
-            self._limited_in_a_row = 0
-            return answer, "success"
-        if is_shared_context_full(answer):
-            self._serial_until = now + _SERIAL_S
-        pause_s = self._pause_s(answer)
-        if pause_s is not None:
-            self.window = 1
-            self._why = f"{answer.kind.value} ({answer.message})"
-            guard.shut(self.name, self.limits, pause_s)
-            return VerifierFault(answer.kind, answer.message, answer.source, pause_s, answer.status), "released"
-        if answer.kind in _FAILURES:
-            self.window = max(1, self.window // 2)
-            self._why = f"{answer.kind.value} ({answer.message})"
-            return answer, "failure"
-        return answer, "released" if answer.kind is FaultKind.OTHER else "success"
-
-    def _pause_s(self, fault: VerifierFault) -> float | None:
-        """For how long this answer pauses the whole provider; None if it does not."""
-        if fault.kind not in _SHUTS:
-            return None
-        if fault.retry_after_s is not None:
-            return min(_MAX_RETRY_AFTER_S, fault.retry_after_s)
-        if fault.kind is FaultKind.OVERLOADED:  # one of many; the breaker counts them
-            return None
-        if fault.kind is FaultKind.QUOTA:
-            return QUOTA_PAUSE_S
-        self._limited_in_a_row += 1
-        doubled_s = RATE_LIMIT_PAUSE_S * 2.0 ** min(self._limited_in_a_row - 1, 30)
-        return min(_MAX_RATE_LIMIT_PAUSE_S, doubled_s)
+    def _dequeue(self, reservation: Reservation) -> None:
+        key = (reservation.demand.priority, reservation.demand.claims)
+        del self._queues[key][reservation]
+        if not self._queues[key]:
+            del self._queues[key]

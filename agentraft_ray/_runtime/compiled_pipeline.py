@@ -11,15 +11,17 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any, Protocol, cast
 
-from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._identity import digest_of_parts, is_batch_run
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._providers.limited_calls import LimitScope
+from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
-from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price, RetryPolicy
+from agentraft_ray.limits import Budget, FreshCalibration, Limits, OnBreakerOpen, OnUndecided, Price, RateLimit, RetryPolicy
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
@@ -68,6 +70,7 @@ class RunSettings:
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
     redact: Any = None  # a `Redact` function or its import path; an encoded definition holds only a path
+    rate_limits: dict[str, RateLimit] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,11 +106,17 @@ class CompiledPipeline:
     definition: bytes = field(default=b"", repr=False)
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
     redact: Redact | None = field(default=None, repr=False)
+    rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
 
     @property
     def child_settings(self) -> RunSettings:
         """The settings that child runs inherit."""
-        return RunSettings(limits=self.limits, prices=self.prices, redact=self.redact)
+        return RunSettings(limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits)
+
+    def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
+        """Return the value of `current_limits` for the steps and verifiers of a run."""
+        is_batch = is_batch_run(run_id)
+        return LimitScope(self.rate_limits, permits, is_batch) if is_batch or self.rate_limits else None
 
     @cached_property
     def functions(self) -> tuple[StepFunction, ...]:
@@ -176,6 +185,7 @@ def compile_pipeline(
         settings.require_calibration,
         prices=settings.prices,
         redact=_redact_of(settings),
+        rate_limits=settings.rate_limits,
     )
 
 
@@ -346,6 +356,7 @@ class HostedPipeline:
     """
 
     breakers: Breakers
+    on_first_success: Callable[[], None] | None = None  # checks for rate limits that matched nothing
 
     def __init__(self, compiled: CompiledPipeline) -> None:
         self.compiled = compiled

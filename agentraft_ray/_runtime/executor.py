@@ -30,6 +30,7 @@ from agentraft_ray._runtime.judging import RunningVerdict, judge
 from agentraft_ray._runtime.local_breakers import LocalBreakers
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._runtime.rate_limits import process_permits, warn_unused
 from agentraft_ray._runtime.step_runner import Job, RunningStep, StepRunner, TaskPool
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -52,6 +53,8 @@ class LocalPipeline(HostedPipeline):
         self.runner = runner
         self.children = children
         self.standings = breakers.standings
+        if names := list(compiled.rate_limits):
+            self.on_first_success = lambda: warn_unused(compiled.pipeline.name, process_permits.unused(names))
 
 
 LocalRun = ManagedRun[LocalPipeline]
@@ -225,7 +228,7 @@ class LocalExecutor:
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
         run = call.run
         running = call.running = RunningVerdict(command.call, command.allowance)
-        work = judge(run.hosted, run.outputs, command, running.spending)
+        work = judge(run.hosted, run.outputs, command, running.spending, run.hosted.runner.permits)
         if run.trace is not None:
             run.trace.asked(command)
             work = run.trace.within(command, work)

@@ -13,6 +13,8 @@ from agentraft_ray._blocking import in_thread
 from agentraft_ray._protocol.messages import VerdictReturned, Verify
 from agentraft_ray._protocol.records import is_for_people
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._providers.limited_calls import LimitScope, current_limits
+from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.outputs import History, RunOutputs, task_copy
 from agentraft_ray._runtime.sanitize import described, misfit_verdict, plain_text
@@ -59,6 +61,7 @@ async def verdict_about(
     checked: Callable[[object], VerificationResult],
     *,
     is_suspect: bool,
+    limits: LimitScope | None,
 ) -> VerificationResult | None:
     """The verdict about the output of `request`, by the pipeline's verifier and by the step's own one, through `checked`. What is raised is
     a fault; only cancellation passes. A fault too where HIGH steps need a calibration that there is not, or not any more. Where the step
@@ -67,7 +70,7 @@ async def verdict_about(
     With `previous`, by another mechanism than that: None if there is none, but a suspect is then judged by the same one again.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
-    priced = pipeline_prices.set(compiled.prices)
+    priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
     try:
         try:
             asked = request()  # in here, because decoding an output is a matter of the user's types
@@ -93,6 +96,7 @@ async def verdict_about(
     finally:
         with suppress(ValueError):  # an abandoned coroutine is closed in another context
             pipeline_prices.reset(priced)
+            current_limits.reset(limited)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
     return verdict if is_suspect else await with_approval(verdict, asked.step, lambda: request().output)
@@ -135,7 +139,9 @@ class RunningVerdict:
         return VerdictReturned(self.call, None if result is None else replace(result, cost=FREE))
 
 
-async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending) -> VerificationResult | None:
+async def judge(
+    hosted: HostedPipeline, outputs: RunOutputs, command: Verify, spending: Spending, permits: Permits
+) -> VerificationResult | None:
     """Return the verdict that `command` requests, or None if it requests a second opinion and no other verifier exists.
 
     What the verifier raises is a fault; only cancellation passes through. Raises StoreError when what is to be judged cannot be read.
@@ -162,7 +168,8 @@ async def judge(hosted: HostedPipeline, outputs: RunOutputs, command: Verify, sp
             calls=calls,
         )
 
-    return await verdict_about(hosted.compiled, step, request, previous, hosted.checked, is_suspect=command.output is None)
+    limits = hosted.compiled.limit_scope(outputs.state.run_id, permits)
+    return await verdict_about(hosted.compiled, step, request, previous, hosted.checked, is_suspect=command.output is None, limits=limits)
 
 
 def waits_long(state: RunState, wait_s: float, limits: Limits) -> bool:

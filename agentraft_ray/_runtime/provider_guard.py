@@ -1,4 +1,4 @@
-"""The breakers of the providers' models in one process, as the rate limiters of its verifiers use them."""
+"""The breakers of the providers' models in one process, as the endpoints of its verifiers use them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from agentraft_ray._providers.rate_limiter import Outcome
+from agentraft_ray._providers.endpoint import Outcome
 from agentraft_ray.breaker import BreakerPolicy, BreakerState, Permit, ScopedBreakers, provider_policy
 from agentraft_ray.limits import ProviderLimits
 
@@ -23,7 +23,7 @@ class _Leave(NamedTuple):
 
 
 class ProcessGuard:
-    """One breaker per rate limiter. All event loops of the process share it: providers limit accounts, not loops."""
+    """One breaker per endpoint. All event loops of the process share it: providers limit accounts, not loops."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
@@ -54,7 +54,7 @@ class ProcessGuard:
             self._of(limits).shut(endpoint, for_s, self._clock())
 
     def state(self, endpoint: str, limits: ProviderLimits | None = None) -> BreakerState:
-        """The state of a rate limiter's breaker."""
+        """The state of an endpoint's breaker."""
         with self._lock:
             return self._of(limits or ProviderLimits()).state(endpoint, self._clock())
 

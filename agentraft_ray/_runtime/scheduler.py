@@ -140,6 +140,9 @@ class ActiveRun:
                     self.outputs.keep(record.certificate.step, position, data)
             elif type(record) is RunFinished or type(record) is RunParked:
                 _log_end(self.run_id, record)
+                if (hook := self.hosted.on_first_success) is not None and _is_clean_success(self.state, record):
+                    self.hosted.on_first_success = None
+                    hook()
             if self.commits is not None:
                 self.commits.note(record)
             position += 1
@@ -159,6 +162,11 @@ class ActiveRun:
         for done in (self.recording or {}).values():
             if not done.done():
                 done.set_result(None)
+
+
+def _is_clean_success(state: RunState, record: RunFinished | RunParked) -> bool:
+    """Return True if a run has succeeded under its first owner, who therefore made all its calls."""
+    return isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
 
 
 def _log_end(run_id: str, record: RunFinished | RunParked) -> None:

@@ -6,20 +6,25 @@ A pool of tasks runs one job after the other, so that a step that never waits ne
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextvars
 import inspect
 import logging
+import operator
 import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._providers.limited_calls import count_tokens, current_limits
+from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.child_runs import ChildDefinitions
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._runtime.journal.bridges import AttemptOver, HostLoop
@@ -30,6 +35,8 @@ from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._runtime.loop_watchdog import WatchedLoop
 from agentraft_ray._runtime.outputs import AncestorOutputs, CommittedOutputs, task_copy
+from agentraft_ray._runtime.priority import enqueue
+from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray._runtime.sanitize import described, plain_text, summary_if_quoting, traceback_of
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._tracebacks import at_work
@@ -134,6 +141,8 @@ class RunningStep:
         ctx.host = self
         labelled = running_step.set(ctx)
         self._interceptor = current_interceptor.get()
+        limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
+        limited = None if limits is None else current_limits.set(replace(limits, wait=self._wait_for_permit))
         try:
             if self._interceptor is not None and (substitute := self._interceptor.output(ctx)) is not None:
                 return StepReturned(self.call, substitute, self.bill())
@@ -159,6 +168,8 @@ class RunningStep:
         finally:
             self._close()
             running_step.reset(labelled)
+            if limited is not None:
+                current_limits.reset(limited)
         if self._journal is not None:
             await self._journal.execution.flush()
         return event
@@ -201,8 +212,18 @@ class RunningStep:
 
     def note_cost(self, cost: Cost) -> None:
         """Attribute usage that the step has charged to the call that is running, if there is one."""
+        count_tokens(cost.tokens)
         if self._journal is not None:
             self._journal.scope.charge(cost)
+
+    def _wait_for_permit(self, granted: concurrent.futures.Future[None]) -> Any:
+        """Wait for a rate limit while the step's clock is stopped; see `LimitScope.wait`."""
+
+        async def wait() -> None:
+            with self.clock_stopped():
+                await asyncio.wrap_future(granted)
+
+        return self.journal.execution.host.enter(lambda bridge: bridge.on_host(wait()))
 
     def suspend(self) -> None:
         """See `HostedAttempt`."""
@@ -222,7 +243,7 @@ class RunningStep:
                 self._stopped_s += time.perf_counter() - since
 
     def watch_timeout(self) -> None:
-        """Stop the step when its time is up. Time spent waiting for an unavailable service does not count."""
+        """Stop the step when its time is up. Time spent waiting for an unavailable service or a rate limit does not count."""
         left_s = self.left_s()
         if self._timer is not None:
             self._timer.cancel()
@@ -364,8 +385,11 @@ def ends_us(error: BaseException) -> bool:
 class StepRunner:
     """Runs steps on this event loop and in `threads`; outputs may have `max_bytes`."""
 
-    def __init__(self, threads: StepThreads, max_bytes: int, children: ChildDefinitions | None = None) -> None:
+    def __init__(
+        self, threads: StepThreads, max_bytes: int, children: ChildDefinitions | None = None, permits: Permits = process_permits
+    ) -> None:
         self.threads = threads
+        self.permits = permits
         self.max_bytes = max_bytes
         self.children = ChildDefinitions() if children is None else children
 
@@ -405,6 +429,7 @@ HELD_S_MAX = 0.05
 instant steps takes a tenth of that, also on a machine that has too much to do."""
 
 _EMPTY = contextvars.Context()
+_is_batch = operator.attrgetter("is_batch")
 
 
 class Job:
@@ -413,10 +438,11 @@ class Job:
     It starts in a copy of `context`, so that no context variable of one job reaches another.
     """
 
-    __slots__ = ("context", "is_settled", "running", "timer", "worker")
+    __slots__ = ("context", "is_batch", "is_settled", "running", "timer", "worker")
 
-    def __init__(self, context: contextvars.Context = _EMPTY) -> None:
+    def __init__(self, context: contextvars.Context = _EMPTY, *, is_batch: bool = False) -> None:
         self.context = context
+        self.is_batch = is_batch
         self.is_settled = False
         self.worker: _Worker | None = None
         self.running: Any = None  # the host's data about it while it is in progress
@@ -496,8 +522,8 @@ class TaskPool:
         return len(self._workers)
 
     def add(self, job: Job) -> None:
-        """Queue a job; `go` must follow."""
-        self._queue.append(job)
+        """Queue a job, ahead of those of batches unless it is one of them. `go` must follow."""
+        enqueue(self._queue, job, _is_batch)
 
     def go(self) -> None:
         """Make a task take the queued jobs."""

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from agentraft_ray._blocking import user_threads
+from agentraft_ray._providers.limited_calls import is_batch
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.pipeline import StepContext
@@ -60,6 +61,7 @@ class StepThreads:
     def __init__(self, max_threads: int) -> None:
         self._max_threads = max_threads
         self._room = asyncio.Semaphore(max_threads)
+        self._batch_turn = asyncio.Lock()  # other runs wait behind at most one step of a batch
         self._ended: deque[tuple[_Call, Any, BaseException | None]] = deque()
         self._is_notified = False  # the event loop will process what has ended
         self._active = 0
@@ -85,7 +87,11 @@ class StepThreads:
                 "Raise Limits(max_step_threads=), or use `async def` steps.",
                 self._max_threads,
             )
-        await self._room.acquire()
+        if is_batch():
+            async with self._batch_turn:
+                await self._room.acquire()
+        else:
+            await self._room.acquire()
 
     def lend_room(self) -> None:
         """A function only waits for now: another one may start."""

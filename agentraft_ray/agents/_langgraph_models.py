@@ -2,6 +2,8 @@
 
 A hint never enters the graph's state, where middleware and routers would mistake it for the user's message. The first response that follows
 a hint carries it in its metadata, and later requests insert the hint before that response.
+
+The private method `BaseChatModel._get_ls_params` supplies the provider's name for rate limits.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from langchain_core.messages.ai import add_ai_message_chunks
 from langchain_core.prompt_values import PromptValue
 
+from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._runtime.journal.call import CallSpec
 from agentraft_ray.agents._langgraph_run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph_values import fingerprint
@@ -81,12 +84,15 @@ async def _call(
         frame.inner_models.append(name)
     checked = functools.partial(_checked, frame, model, request)
     if not is_async and has_event_loop():  # only the enclosing node can record it
+        if limits_for(_limit_names(model)):
+            run.reject(f"A call of the rate-limited model {name!r} must not block the event loop. Use `await model.ainvoke(...)`.")
         return (await checked())[0]
 
     responses: list[AIMessage] = []
 
     async def work() -> bytes:
-        result, responses[:] = await checked()
+        async with limited(_limit_names(model)):
+            result, responses[:] = await checked()
         return run.encode(result, f"model {name!r}")
 
     # Calls that a node makes concurrently arrive in any order, so their content tells them apart.
@@ -213,6 +219,10 @@ def _charge_failure(model: BaseChatModel, error: Exception) -> None:
 def _name_of(model: BaseChatModel) -> str:
     names = (getattr(model, attribute, None) for attribute in ("model_name", "model", "model_id", "deployment_name"))
     return next((name for name in names if isinstance(name, str) and name), type(model).__name__)
+
+
+def _limit_names(model: BaseChatModel) -> Iterator[str]:
+    yield from model_names(model._get_ls_params().get("ls_provider", ""), _name_of(model), _base_url(model))
 
 
 def _base_url(model: BaseChatModel) -> str | None:

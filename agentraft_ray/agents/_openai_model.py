@@ -17,6 +17,7 @@ from agents import Model, ModelBehaviorError, ModelProvider, ModelResponse, Mode
 from agents.usage import deserialize_usage, serialize_usage
 from openai.types.responses import Response, ResponseCompletedEvent
 
+from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 
@@ -185,14 +186,23 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 if receipt.usage is not None:
                     charge(self._usage(receipt, options["model_settings"]))
 
-        return await self._journal.respond(self._name, options, request)
+        async def limited_request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
+            provider, base_url = self._provider()
+            async with limited(model_names(provider, self._name, base_url)):
+                return await request(items, tracing)
+
+        return await self._journal.respond(self._name, options, limited_request)
+
+    def _provider(self) -> tuple[str, object]:
+        """Return the name of the provider, or "" if it is unknown, and its base URL."""
+        client = getattr(self._model, "_client", None)
+        return "" if client is None else "openai", getattr(client or self._model, "base_url", None)
 
     def _usage(self, receipt: _Receipt, settings: Any) -> ModelUsage:
-        client, usage = getattr(self._model, "_client", None), receipt.usage
-        base_url = getattr(client or self._model, "base_url", None)
+        (provider, base_url), usage = self._provider(), receipt.usage
         requested = [extra.get("service_tier") for extra in (settings.extra_args, settings.extra_body) if isinstance(extra, dict)]
         return ModelUsage(
-            "" if client is None else "openai",
+            provider,
             receipt.model or self._name,
             usage.input_tokens or 0,
             usage.output_tokens or 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
@@ -15,6 +16,7 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import RunContext
 from pydantic_ai.usage import RequestUsage
 
+from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray.agents.adapter import AgentUnfinished
 from agentraft_ray.agents.agent_run import Turn
 from agentraft_ray.agents.costs import ModelUsage, charge
@@ -55,7 +57,9 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         self, messages: list[ModelMessage], model_settings: ModelSettings | None, model_request_parameters: ModelRequestParameters
     ) -> ModelResponse:
         """Return the recorded response, or request and record it."""
-        return await self._journaled(messages, lambda: self.wrapped.request(messages, model_settings, model_request_parameters))
+        return await self._journaled(
+            messages, lambda: _with_limits(self.wrapped).request(messages, model_settings, model_request_parameters)
+        )
 
     @asynccontextmanager
     async def request_stream(
@@ -69,7 +73,7 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
         events: list[ModelResponseStreamEvent] = []
 
         async def read() -> ModelResponse:
-            async with self.wrapped.request_stream(messages, model_settings, model_request_parameters, run_context) as stream:
+            async with _with_limits(self.wrapped).request_stream(messages, model_settings, model_request_parameters, run_context) as stream:
                 try:
                     events[:] = [event async for event in stream]
                 except BaseException:
@@ -117,6 +121,40 @@ class JournaledModel(WrapperModel):  # type: ignore[misc]
             return url is not None and model.base_url == url, model.system == response.provider_name, prefix
 
         return max(_leaves(self.wrapped), key=match)
+
+
+class _LimitedModel(WrapperModel):  # type: ignore[misc]
+    """A single model whose requests wait for its rate limits."""
+
+    async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        async with limited(_limit_names(self.wrapped)) as call:
+            response = await self.wrapped.request(*args, **kwargs)
+            call.tokens = response.usage.total_tokens
+        return response
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncIterator[StreamedResponse]:
+        async with limited(_limit_names(self.wrapped)) as call, self.wrapped.request_stream(*args, **kwargs) as stream:
+            yield stream
+            call.tokens = stream.usage.total_tokens
+
+
+def _with_limits(model: Model) -> Model:
+    """Return a model like `model` in which each member, such as a fallback, has its own rate limits."""
+    if not any(limits_for(_limit_names(leaf)) for leaf in _leaves(model)):
+        return model
+    if not isinstance(model, (WrapperModel, FallbackModel)):
+        return _LimitedModel(model)
+    changed = copy.copy(model)
+    if isinstance(model, WrapperModel):
+        changed.wrapped = _with_limits(model.wrapped)
+    else:
+        changed.models = [_with_limits(member) for member in model.models]
+    return changed
+
+
+def _limit_names(model: Model) -> Iterator[str]:
+    yield from model_names(model.system, model.model_name, model.base_url)
 
 
 def _latest_first(messages: list[ModelMessage]) -> Iterator[Message]:

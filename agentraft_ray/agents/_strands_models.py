@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 from strands.types.exceptions import ModelThrottledException
 
 from agentraft_ray._outages import outage_of
+from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
@@ -48,7 +49,12 @@ def journaled_model(
         given = dict(zip(("messages", "tool_specs", "system_prompt"), args, strict=False)) | kwargs
         instructions = given.get("system_prompt") or text_of(given.get("system_prompt_content"))
         view = ModelView([instructions], _latest_first(given["messages"]), _response_of)
-        response = await record(_model_id(model), lambda: _request(model, args, kwargs, is_auxiliary=is_auxiliary), view)
+
+        async def request() -> dict[str, Any]:
+            async with limited(_limit_names(model)):
+                return await _request(model, args, kwargs, is_auxiliary=is_auxiliary)
+
+        response = await record(_model_id(model), request, view)
         if kwargs.get("model_state") is not None:  # such as the id of a conversation that the provider stores
             kwargs["model_state"].clear()
             kwargs["model_state"].update(response["model_state"])
@@ -168,6 +174,11 @@ def _usage(model: Any, chunks: list[Chunk]) -> ModelUsage:
     requested_tier = _setting(model, "service_tier") or (_setting(model, "params") or {}).get("service_tier")
     tier = (metadata.get("serviceTier") or {}).get("type") or requested_tier
     return ModelUsage(_PROVIDERS.get(module, module), _model_id(model), input_tokens, output_tokens, reads, writes, tier, _base_url(model))
+
+
+def _limit_names(model: Any) -> Iterator[str]:
+    module = _strands_module(model)
+    yield from model_names(_PROVIDERS.get(module, module), _model_id(model), _base_url(model))
 
 
 def _base_url(model: Any) -> str | None:

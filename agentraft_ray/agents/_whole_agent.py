@@ -7,11 +7,14 @@ so an `AgentAttempt` remembers the first fatal error and raises it again when th
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NoReturn, cast
 
+from agentraft_ray._providers.limited_calls import current_limits
 from agentraft_ray._runtime.journal.failures import explicit_causes, unavailable_service
 from agentraft_ray.agents.adapter import CUT_OFF_REASONS, AgentUnfinished, within
 from agentraft_ray.agents.costs import ModelUsage, charge
@@ -19,6 +22,8 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 __all__ = ["AgentAttempt", "ModelCall", "attempt_of", "human_input_error", "limit_error", "reject_guard"]
+
+_log = logging.getLogger("agentraft_ray")
 
 _STOP_REASONS = ("choices.0.finish_reason", "candidates.0.finish_reason", "finish_reason", "stop_reason", "delta.stop_reason", "stopReason")
 _COUNTS = {  # where OpenAI (both APIs), Anthropic, Bedrock and Gemini report each count
@@ -109,10 +114,21 @@ class _AgentContext:
         raise self._attempt.fail(human_input_error("current_step().ask()"))
 
 
+@functools.lru_cache(maxsize=256)
+def _warn_not_limited(step: str) -> None:
+    _log.warning(
+        "rate_limits= does not apply to the model calls of step %r, because its adapter does not intercept them. Limit the number of "
+        "concurrent runs, or use an adapter that replays calls, such as pydantic_ai().",
+        step,
+    )
+
+
 @contextmanager
 def attempt_of(ctx: StepContext) -> Iterator[AgentAttempt]:
     """Run an agent as an attempt of the step. On exit, the attempt's failure replaces whatever the framework made of it."""
-    attempt = AgentAttempt()
+    attempt, scope = AgentAttempt(), current_limits.get()
+    if scope is not None and scope.limits:
+        _warn_not_limited(ctx.step_name)
     try:
         with within(cast("StepContext", _AgentContext(ctx, attempt))):
             yield attempt

@@ -313,7 +313,7 @@ class BatchTable:
         self._writer: asyncio.Task[None] | None = None
 
     def run_id(self, entry: Entry, *, next_generation: bool = False) -> str:
-        """Return the id of a row's run."""
+        """Return the id of a row's run. `is_batch_run` recognizes its form."""
         generation = entry.generation + next_generation
         return f"{self.name}.{entry.key}" + (f".{generation}" if generation else "")
 

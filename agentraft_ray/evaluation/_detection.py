@@ -10,6 +10,7 @@ from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.judging import verdict_about
 from agentraft_ray._runtime.outputs import History, PastType, task_copy
+from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray.evaluation._injection import Injection
 from agentraft_ray.evaluation._recording import Recording
 from agentraft_ray.evaluation._sandbox import SandboxRun
@@ -83,9 +84,10 @@ class Detector:
                 task, compiled.pipeline.steps[step], output, History(self, step, {}), attempt, timeout_s, calls=clean.trace(step)
             )
 
+        limits = compiled.limit_scope(clean.state.run_id, process_permits)
         try:
             async with asyncio.timeout(timeout_s):
-                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False)
+                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False, limits=limits)
         except TimeoutError:
             return VerificationResult.fault(f"there was no verdict within {timeout_s:g} s", verifier=compiled.verifier_of(step).name)
         assert verdict is not None

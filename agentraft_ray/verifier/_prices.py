@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
@@ -13,6 +12,7 @@ from typing import Any
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
+from agentraft_ray._providers.models import BEDROCK_ID, model_keys
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import missing_modules
 from agentraft_ray.limits import Price
@@ -21,11 +21,6 @@ from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
 __all__ = ["OWN_CALL", "Billing", "ModelUsage", "Price", "PriceTable", "checked_prices", "load_catalogue", "pipeline_prices", "usd_of"]
 
 _STANDARD_TIERS = frozenset({"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"})
-_BEDROCK_ID = re.compile(
-    r"(?:[a-z-]+\.)?(?P<unrouted>(?:ai21|amazon|anthropic|cohere|deepseek|google|meta|mistral|openai|qwen|writer)\."
-    r"(?P<name>[a-z].*?)(?:-v\d+(?::\d+)?)?)"
-)
-_DATE_SUFFIX = re.compile(r"[-@](?:\d{4}-\d{2}-\d{2}|\d{8}|[01]\d[0-3]\d|00\d|latest)$")
 
 PriceTable = Mapping[str, Price]
 """Prices by model name, or by ``provider:model``."""
@@ -81,22 +76,12 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     The first table that has the model wins, for every service tier. List prices come last.
     """
     models = [name for name in dict.fromkeys((usage.model, usage.requested_model)) if name]
-    own = next((table[key] for table in tables if table for key in _keys(usage.provider, models) if key in table), None)
+    own = next((table[key] for table in tables if table for key in model_keys(usage.provider, models) if key in table), None)
     if not usage.input_tokens + usage.output_tokens:  # the response did not report its usage
         return 0.0 if own is not None and not own.input + own.output else None
     if own is not None:
         return own.of(usage.input_tokens, usage.output_tokens, usage.cache_read_tokens, usage.cache_write_tokens)
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
-
-
-def _keys(provider: str, models: list[str]) -> Iterator[str]:
-    """Yield the keys under which a user may have listed a model, most specific first."""
-    names = [*models, *(model.rpartition("/")[2] for model in models)]
-    for found in [_BEDROCK_ID.fullmatch(name) for name in names]:
-        names += found.group("unrouted", "name") if found else ()
-    for name in dict.fromkeys([*names, *(_DATE_SUFFIX.sub("", name) for name in names)]):
-        yield f"{provider}:{name}"
-        yield name
 
 
 def _list_price(usage: ModelUsage, model: str) -> float | None:
@@ -127,7 +112,7 @@ def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
         return {"provider_api_url": usage.base_url}
     if usage.provider:
         return {"provider_id": usage.provider}
-    if _BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
+    if BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
         return {"provider_id": "aws"}
     return {"provider_id": "litellm"} if "/" in model else {}  # this pseudo-provider reads names such as "provider/model"
 

@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Self
 
 import msgspec
@@ -30,6 +31,8 @@ from agentraft_ray._providers import (
     without_secrets,
 )
 from agentraft_ray._providers.context_window import truncation_of
+from agentraft_ray._providers.endpoint import send_limited
+from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._tracebacks import described
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
 from agentraft_ray.limits import Limits, ProviderLimits
@@ -265,12 +268,15 @@ class LLMVerifier(ThresholdVerifier):
     async def _request(self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending) -> object:
         """Send one request and charge it to `spending`. Raises BudgetExhausted if the budget does not cover it."""
         billing = self._billing
-        with spending.call(await billing.most(system + user, self._output_limit(config))) as call:
+        most = await billing.most(system + user, self._output_limit(config))
+        with spending.call(most) as call:
             try:
+                left_s = max(0.001, deadline - time.monotonic())
                 if self._complete_fn is not None:
-                    reply = await in_thread(self._complete_fn, system, user)
+                    send = partial(in_thread, self._complete_fn, system, user)
+                    reply = await send_limited(send, self._source, model_names(self.provider, self.model), most.tokens, left_s, left_s)
                 else:
-                    reply = await complete(config, system, user, max(0.001, deadline - time.monotonic()))
+                    reply = await complete(config, system, user, left_s, most.tokens)
             except AgentRaftError as problem:
                 call.cost = FREE
                 return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)

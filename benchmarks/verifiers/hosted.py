@@ -53,7 +53,7 @@ async def package_alone(address: str) -> AsyncIterator[Verdict]:
 
 def verifier_of(provider: str, address: str) -> Verdict:
     """A verdict through `LLMVerifier` over the model server; the provider's rate limiter admits every request."""
-    limits = ProviderLimits(max_concurrency=256, connect_timeout_s=_TIMEOUT_S)  # the first wave connects all at once
+    limits = ProviderLimits(max_connections=256, connect_timeout_s=_TIMEOUT_S)  # the first wave connects all at once
     key = None if provider == "bedrock" else _KEY
     if provider == "bedrock":  # which sends keys over HTTPS only, and signs with credentials else
         os.environ |= {"AWS_ACCESS_KEY_ID": "AKIABENCHMARK", "AWS_SECRET_ACCESS_KEY": _KEY}

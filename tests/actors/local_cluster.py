@@ -364,7 +364,7 @@ class LocalCluster:
         reads = {"store": b"store"}
         for name in self.workers:
             make[name] = lambda incarnation: WorkerActor(
-                encode(WorkerSettings(slots=self.worker_slots, **reads)),
+                encode(WorkerSettings(slots=self.worker_slots, breaker=names.breaker(self.name), **reads)),
                 open_store=lambda _: self._reader_of(incarnation),
                 peer=lambda of: LocalPeer(self, of, incarnation),
             )

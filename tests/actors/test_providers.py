@@ -25,14 +25,14 @@ from tests.actors.local_cluster import LIMITS, QUICK, until
 
 pytestmark = pytest.mark.server
 
-PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_concurrency=4)
+PROVIDER_LIMITS = ProviderLimits(failure_threshold=4, cooldown_s=1.0, max_connections=4)
 WAITS = replace(LIMITS, max_verifier_faults=1_000, verifier_park_retry_s=3600.0)
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.2)
-    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._BUSY_RETRY_S", 0.1)
+    monkeypatch.setattr("agentraft_ray._providers.endpoint._GRACE_S", 0.2)
+    monkeypatch.setattr("agentraft_ray._providers.endpoint._BUSY_RETRY_S", 0.1)
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ async def test_a_provider_that_is_down_opens_its_breaker_once_and_the_other_one_
     for n in range(20):
         assert (await client.run(well, f"well{n}")).success
     # As many as two verifiers had under way when the fourth failed, and later a probe at a time.
-    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_concurrency + 3
+    assert models(model)["ill"] <= PROVIDER_LIMITS.failure_threshold + 2 * PROVIDER_LIMITS.max_connections + 3
     is_down[0] = False
     for run in waiting:
         result = await client.result(run)
@@ -171,11 +171,11 @@ async def test_a_slow_provider_takes_no_room_from_other_verdicts(start: Start, m
     quick = client.host([draft()], judged_by(model, "quick"))
     local = client.host([draft()], CallableVerifier(check, name="local"))
     stuck = [await client.submit(slow, f"slow{n}") for n in range(30)]
-    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.max_concurrency, "the limiter is full")
+    await until(lambda: models(model)["slow"] == PROVIDER_LIMITS.max_connections, "the limiter is full")
     for n in range(10):
         assert (await client.run(quick, f"quick{n}")).success
         assert (await client.run(local, f"local{n}")).success
-    assert models(model)["slow"] == PROVIDER_LIMITS.max_concurrency
+    assert models(model)["slow"] == PROVIDER_LIMITS.max_connections
     gate.set()
     for run in stuck:
         assert (await client.result(run)).success

@@ -268,6 +268,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "on_undecided": Runs(status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"),
         "outage_timeout_s": ShownBy("actors/test_providers.py", "test_a_run_is_given_back_when_short_waits_have_no_end"),
         "prices": ShownBy("ray/test_prices.py", "test_workers_and_child_runs_use_the_prices"),
+        "rate_limits": ShownBy("actors/test_rate_limits.py", "test_workers_and_verifiers_share_a_limit"),
         "require_model": ShownBy("unit/test_agentraft_sdk.py", "test_high_steps_without_a_model_warn_once_and_require_model_refuses"),
         "require_calibration": ShownBy("actors/test_verdict_costs.py", "test_high_steps_on_a_cluster_need_their_calibration_too"),
         "keep_rejected": ShownBy("unit/test_fork_resume.py", "test_a_run_continues_when_rejected_outputs_are_to_be_kept_from_now_on"),
@@ -323,7 +324,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "may_be_empty": ShownBy("unit/test_verifier_rules.py", "test_a_step_may_say_that_nothing_can_be_the_right_answer"),
     },
     "ProviderLimits": {
-        "max_concurrency": ShownBy(
+        "max_connections": ShownBy(
             "providers/test_connections.py", "test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order"
         ),
         "max_waiting": ShownBy("providers/test_connections.py", "test_a_limiter_that_is_full_refuses_and_says_when_to_come_back"),

@@ -15,6 +15,7 @@ from agentraft_ray.actors.rpc.messages import Returning
 
 class Ask:
     ticket = 1
+    run_id = "run"
 
 
 class Waiting:

@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.rate_limits import granted  # noqa: F401 - a fixture
+
 
 @pytest.fixture(autouse=True)
 def short_waits(fast_polling: None) -> None:

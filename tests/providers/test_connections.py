@@ -85,10 +85,10 @@ async def test_one_client_serves_all_verdicts_of_a_loop(server: ModelServer, pro
 @pytest.mark.parametrize("provider", ["openai", "bedrock"])
 async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_order(server: ModelServer, provider: str) -> None:
     server.script = gate = Gate(provider)
-    made = verifier(server, provider, limits=ProviderLimits(max_concurrency=3))
+    made = verifier(server, provider, limits=ProviderLimits(max_connections=3))
     asked = [asyncio.create_task(made.verify(request(f"output {n}"))) for n in range(8)]
     await until(lambda: gate.in_flight == 3)
-    limiter = next(iter(connections_here().rate_limiters.values()))
+    limiter = next(iter(connections_here().endpoints.values()))
     await until(lambda: limiter.waiting == 5)
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
@@ -99,7 +99,7 @@ async def test_a_limiter_has_so_many_requests_under_way_and_the_others_wait_in_o
 
 async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server: ModelServer) -> None:
     server.script = gate = Gate("openai")
-    made = verifier(server, "openai", limits=ProviderLimits(max_concurrency=1, max_waiting=1))
+    made = verifier(server, "openai", limits=ProviderLimits(max_connections=1, max_waiting=1))
     asked = [asyncio.create_task(made.verify(request())) for _ in range(2)]
     await until(lambda: gate.in_flight == 1)
     refused = (await made.verify(request())).failure
@@ -114,7 +114,7 @@ async def test_a_limiter_that_is_full_refuses_and_says_when_to_come_back(server:
 
 async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) -> None:
     server.script = gate = Gate("openai")
-    slow = verifier(server, "openai", limits=ProviderLimits(max_concurrency=2))
+    slow = verifier(server, "openai", limits=ProviderLimits(max_connections=2))
     stuck = [asyncio.create_task(slow.verify(request())) for _ in range(20)]
     await until(lambda: gate.in_flight == 2)
     assert (await verifier(server, "anthropic").verify(request())).passed
@@ -126,11 +126,11 @@ async def test_a_slow_provider_keeps_nobody_else_waiting(server: ModelServer) ->
 @pytest.mark.parametrize("provider", ["anthropic", "bedrock"])
 async def test_a_verdict_that_is_called_off_gives_its_room_back(server: ModelServer, provider: str) -> None:
     server.script = gate = Gate(provider)
-    made = verifier(server, provider, limits=ProviderLimits(max_concurrency=1))
+    made = verifier(server, provider, limits=ProviderLimits(max_connections=1))
     first, second = (asyncio.create_task(made.verify(request())) for _ in range(2))
     await until(lambda: gate.in_flight == 1)
     waiting = asyncio.create_task(made.verify(request()))
-    limiter = next(iter(connections_here().rate_limiters.values()))
+    limiter = next(iter(connections_here().endpoints.values()))
     await until(lambda: limiter.waiting == 2)
     waiting.cancel()
     first.cancel()
@@ -178,12 +178,12 @@ async def test_what_a_model_answers_badly_is_no_failure_of_its_provider(server: 
 async def test_after_a_pause_requests_come_back_slowly(server: ModelServer) -> None:
     now = [1000.0]
     guard_process(ProcessGuard(lambda: now[0]))
-    made = verifier(server, "openai", limits=ProviderLimits(max_concurrency=8))
+    made = verifier(server, "openai", limits=ProviderLimits(max_connections=8))
     server.script = lambda asked: Reply(status=429, headers={"retry-after": "60"})
     await made.verify(request())
     now[0] += 61.0
     server.script = lambda asked: Reply(verdict=PASS)
-    limiter = next(iter(connections_here().rate_limiters.values()))
+    limiter = next(iter(connections_here().endpoints.values()))
     windows = []
     for _ in range(4):
         windows.append(limiter.window)

@@ -197,7 +197,7 @@ LIMITED = {
 async def test_the_time_that_a_provider_names_is_on_the_fault_and_holds_for_everybody(
     server: ModelServer, provider: str, seconds: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.5)
+    monkeypatch.setattr("agentraft_ray._providers.endpoint._GRACE_S", 0.5)
     guard_process(ProcessGuard(lambda: 1000.0))  # no time passes
     server.script = lambda asked: Reply(status=429, message="slow down", headers={"Retry-After": str(seconds)})
     made = verifier(server, provider)

@@ -188,7 +188,7 @@ async def test_a_provider_that_is_down_is_known_to_all_runs_and_the_other_one_co
     guard_process(guard)
     is_down = [True]
     server.script = lambda asked: Reply(status=500) if asked.provider == "openai" and is_down[0] else Reply(verdict=PASS)
-    provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, max_concurrency=1)
+    provider_limits = ProviderLimits(failure_threshold=5, cooldown_s=0.05, max_connections=1)
     limits = Limits(verifier_retry_delay_s=0.001, max_verifier_faults=1_000)
     down = Steps()
     endpoint = verifier(server, "openai")._config.endpoint

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import LLMVerifier, Pipeline, Step, Task, VerificationResult, VerifyInput, wrap
-from agentraft_ray._providers import rate_limiter
+from agentraft_ray._providers import endpoint
 from agentraft_ray._providers.connections import connections_here
 from agentraft_ray.taxonomy import Allowance, FaultKind, VerdictKind
 from agentraft_ray.testing.model_server import PASS, Asked, ModelServer, Reply
@@ -176,11 +176,11 @@ async def test_llama_cpp_shared_context_serializes_requests(server: ModelServer,
 
 
 async def test_concurrency_returns_after_the_serial_period(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rate_limiter, "_SERIAL_S", 0.0)
+    monkeypatch.setattr(endpoint, "_SERIAL_S", 0.0)
     monkeypatch.setattr("agentraft_ray._providers.base._SHARED_CONTEXT_PAUSE_S", 0.01)
     await answered(server, "openai", llama_error(500, "server_error", "Context size has been exceeded."))
     assert (await answered(server, "openai", Reply(verdict=PASS))).passed
-    assert [limiter.window for limiter in connections_here().rate_limiters.values()] == [2]
+    assert [limiter.window for limiter in connections_here().endpoints.values()] == [2]
 
 
 async def test_prose_in_json_mode_is_a_fault(server: ModelServer) -> None:
@@ -233,7 +233,7 @@ async def test_url_variable_equals_base_url(server: ModelServer, monkeypatch: py
     assert [(verdict.passed, verdict.cost.usd) for verdict in verdicts] == [(True, None)] * 3
     assert [asked.body for asked in server.asked] == [server.asked[1].body] * 3
     assert server.asked[0].body["max_tokens"] == 400
-    assert len(connections_here().rate_limiters) == 1
+    assert len(connections_here().endpoints) == 1
 
 
 @pytest.mark.parametrize(

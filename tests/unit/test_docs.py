@@ -36,6 +36,7 @@ RUN = [
             "agents",
             "guards",
             "batches",
+            "rate-limits",
             "coming-from",
             "from-agentraft",
             "telemetry",

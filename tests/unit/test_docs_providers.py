@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray._providers import PROVIDERS
-from agentraft_ray._providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
+from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
@@ -61,7 +61,7 @@ def test_the_overview_has_every_kind_of_fault_and_the_limits_as_they_are() -> No
     text = (DOCS / "index.md").read_text()
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
     limits = ProviderLimits()
-    assert f"{limits.max_concurrency} at a time (`ProviderLimits.max_concurrency`)" in text
+    assert f"{limits.max_connections} at a time (`ProviderLimits.max_connections`)" in text
     assert f"opens after {limits.failure_threshold} failures in a row ({limits.cooldown_s:g} s)" in text
     assert f"a rate limit is {RATE_LIMIT_PAUSE_S:g} s" in text
     assert f"quota {QUOTA_PAUSE_S / 60:g} minutes" in text

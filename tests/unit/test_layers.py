@@ -181,6 +181,7 @@ OURS = {
     "Limits",
     "NonRetryableError",
     "Price",
+    "RateLimit",
     "RunHandle",
     "SyncStepContext",
     "Vote",

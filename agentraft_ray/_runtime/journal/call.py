@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.messages import InnerCall
 from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
+from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.execution import Backoff, Execution
 from agentraft_ray._runtime.journal.failures import decode_failure, encode_failure, inner_paths_of
@@ -54,6 +55,7 @@ class CallSpec:
         output_type: The declared type of the result, or None for plain data.
         verify: The verifier that must pass the result.
         timeout_s: The limit for each run of `fn`, in seconds.
+        rate_limit: The name of the limit that each run of `fn` counts against, or None.
         waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as an error.
         passthrough: Exceptions that a framework uses to leave a call that it will enter again. They are not outcomes.
         state: The state that is recorded with the outcome and restored on replay.
@@ -66,6 +68,7 @@ class CallSpec:
     output_type: OutputType | None = None
     verify: Verifier | None = None
     timeout_s: float | None = None
+    rate_limit: str | None = None
     waits_for_outage: bool = True
     passthrough: tuple[type[BaseException], ...] = ()
     state: TrackedState | None = None
@@ -171,7 +174,7 @@ class StepCall:
         try:
             with self.execution.running(self.scope):
                 substitute = None if interceptor is None else await interceptor.result(self)
-                output = await self.bridge.call(fn, spec.timeout_s) if substitute is None else None
+                output = await self._run(fn) if substitute is None else None
                 outcome = CallOutcome(self.encode(output) if substitute is None else substitute.data)
                 if spec.verify is not None and (interceptor is None or interceptor.verifies):
                     await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
@@ -189,6 +192,13 @@ class StepCall:
         if outcome.error is None:
             self.execution.note_success(spec.public_name, is_live=True)
         return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
+
+    async def _run(self, fn: Callable[[], Any]) -> Any:
+        spec = self.spec
+        if spec.rate_limit is None:
+            return await self.bridge.call(fn, spec.timeout_s)
+        async with limited([spec.rate_limit]):
+            return await self.bridge.call(fn, spec.timeout_s)
 
     def charge(self, cost: Cost, scope: Scope | None) -> None:
         """Charge usage to the step, and attribute it to `scope` or to no call."""

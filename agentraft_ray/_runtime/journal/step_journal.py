@@ -25,6 +25,7 @@ from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, 
 from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import OutputType, output_types
+from agentraft_ray._runtime.rate_limits import check_limit_name
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray.checkpoint._codec import Codec, encode_output
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, NonRetryableError, OutputNotEncodable
@@ -83,6 +84,7 @@ class StepJournal:
         key: str | None,
         on_outage: str,
         kind: str,
+        rate_limit: str | None,
     ) -> Any:
         """See `StepContext.call`."""
         if verify is not None and not isinstance(verify, Verifier):
@@ -93,6 +95,8 @@ class StepJournal:
             raise TypeError(f"on_outage must be 'wait' or 'raise', got {on_outage!r}")
         if kind not in ("tool", "model"):
             raise TypeError(f"kind must be 'tool' or 'model', got {kind!r}")
+        if rate_limit is not None:
+            check_limit_name(rate_limit)
         short_name = name or str(getattr(fn, "__name__", ""))
         name = _checked_name(name or _name_of(fn))
         spec = CallSpec(
@@ -102,6 +106,7 @@ class StepJournal:
             output_type=_type_of(fn),
             verify=verify,
             timeout_s=timeout_s,
+            rate_limit=rate_limit,
             waits_for_outage=on_outage == "wait",
             trace=_trace_of("model" if kind == "model" else "tool", short_name[:MAX_NAME_CHARS], fn, args, kwargs),
         )

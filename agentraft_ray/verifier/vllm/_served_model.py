@@ -12,6 +12,7 @@ from typing import Any, Unpack
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.connections import Visit, current_visit
+from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.extras import describe_missing
 from agentraft_ray.limits import ProviderLimits
@@ -118,7 +119,7 @@ class ServedModel:
             return VerifierFault(FaultKind.TIMEOUT, f"no answer within {timeout_s:.3g} s", _SOURCE)
 
     async def _score_remotely(self, visit: Visit, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
-        """Send the request through the rate limiter and the breaker that every provider has."""
+        """Send the request through the rate limits and the breaker that every provider has."""
         connections, started, endpoint = visit.connections, time.monotonic(), f"vllm:{self._served_name}@{self.host}"
 
         async def connect() -> ServerClient:
@@ -131,11 +132,11 @@ class ServedModel:
             return VerifierFault(FaultKind.UNAVAILABLE, str(error), endpoint)
         assert isinstance(client, ServerClient)
 
-        async def send(_timeout_s: float) -> Scores | VerifierFault:  # the rate limiter enforces the timeout
+        async def send(_timeout_s: float) -> Scores | VerifierFault:  # the endpoint enforces the timeout
             return await client.score(self._served_name, self.settings.mode, inputs, f"vllm-at-{self.host}", self.form)
 
-        limiter = connections.rate_limiter(endpoint, self._limits)
-        return await limiter.ask(connections.guard, send, max(0.0, timeout_s - (time.monotonic() - started)))
+        names, left_s = model_names("vllm", self._served_name, self._base_url), max(0.0, timeout_s - (time.monotonic() - started))
+        return await connections.endpoint(endpoint, self._limits).ask(connections.guard, send, left_s, names)
 
     def _flaw(self, scores: Scores, count: int) -> str:
         if len(scores.probabilities) != count:

@@ -1,4 +1,4 @@
-"""Rate limiters without a network: room, leave, pauses, and the threads of packages that block."""
+"""Endpoints without a network: room, leave, pauses, and the threads of packages that block."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ import pytest
 
 from agentraft_ray._providers.base import Completion, fault_of_status
 from agentraft_ray._providers.connections import ProviderConnections, Visit, connections_here, current_visit, visiting
-from agentraft_ray._providers.rate_limiter import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Outcome, RateLimiter
+from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S, Endpoint, Outcome
 from agentraft_ray.breaker._scoped import provider_policy
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 Answer = Completion | VerifierFault
 DONE = Completion("fine")
-LIMITS = ProviderLimits(max_concurrency=2, max_waiting=3, call_timeout_s=5.0)
+LIMITS = ProviderLimits(max_connections=2, max_waiting=3, call_timeout_s=5.0)
 
 
 @pytest.fixture(autouse=True)
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agentraft_ray._providers.rate_limiter._GRACE_S", 0.05)
+    monkeypatch.setattr("agentraft_ray._providers.endpoint._GRACE_S", 0.05)
 
 
 class Guard:
@@ -66,14 +66,14 @@ def fault(kind: FaultKind, after_s: float | None = None) -> VerifierFault:
 )  # fmt: skip
 async def test_the_breaker_hears_what_concerns_the_provider_and_nothing_else(kind: FaultKind, outcome: str) -> None:
     guard = Guard()
-    answer = await RateLimiter("p:m", LIMITS).ask(guard, sending(fault(kind)), 5.0)
+    answer = await Endpoint("p:m", LIMITS).ask(guard, sending(fault(kind)), 5.0)
     assert isinstance(answer, VerifierFault)
     assert guard.outcomes == [outcome]
     assert bool(guard.shuts) is (kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA))
 
 
 async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_one_does_not() -> None:
-    guard, limiter = Guard(), RateLimiter("p:m", LIMITS)
+    guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     answer = await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED, 7.0)), 5.0)
     assert (answer, guard.shuts) == (fault(FaultKind.OVERLOADED, 7.0), [7.0])
     await limiter.ask(guard, sending(fault(FaultKind.OVERLOADED)), 5.0)
@@ -85,7 +85,7 @@ async def test_a_time_that_is_named_shuts_the_limiter_and_an_overload_without_on
 
 @pytest.mark.parametrize("named", ["0", "Wed, 21 Oct 2015 07:28:00 GMT"])
 async def test_a_time_that_has_come_already_is_none(named: str) -> None:
-    guard, limiter = Guard(), RateLimiter("p:m", LIMITS)
+    guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     for _ in range(2):
         await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0)
     assert guard.shuts == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
@@ -100,15 +100,15 @@ def test_probe_outlives_a_long_call_timeout() -> None:
 
 async def test_retry_after_is_capped_at_one_day() -> None:
     longest_s = 24 * 3600.0
-    guard, limiter = Guard(), RateLimiter("p:m", ProviderLimits())
+    guard, limiter = Guard(), Endpoint("p:m", ProviderLimits())
     answer = await limiter.ask(guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0)
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.shuts) == (longest_s, [longest_s])
 
 
 async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_does_not_turns_everybody_away() -> None:
-    assert await RateLimiter("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
-    limiter, gate, guard = RateLimiter("p:m", ProviderLimits(max_concurrency=1)), asyncio.Event(), Guard()
+    assert await Endpoint("p:m", LIMITS).ask(Guard(0.01, 0.01), sending(DONE), 5.0) is DONE
+    limiter, gate, guard = Endpoint("p:m", ProviderLimits(max_connections=1)), asyncio.Event(), Guard()
     first = asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
     behind = [asyncio.create_task(limiter.ask(guard, sending(DONE), 5.0)) for _ in range(3)]
@@ -124,7 +124,7 @@ async def test_a_limiter_that_opens_within_the_grace_is_waited_for_and_one_that_
 
 
 async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -> None:
-    limiter, gate, guard = RateLimiter("p:m", LIMITS), asyncio.Event(), Guard()
+    limiter, gate, guard = Endpoint("p:m", LIMITS), asyncio.Event(), Guard()
     asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)
     assert (limiter.in_flight, limiter.waiting) == (2, 3)
@@ -142,7 +142,7 @@ async def test_a_caller_that_is_cancelled_in_any_state_leaves_nothing_behind() -
 
 
 async def test_room_that_does_not_come_in_time_is_a_fault_that_sent_nothing() -> None:
-    limiter, gate = RateLimiter("p:m", ProviderLimits(max_concurrency=1)), asyncio.Event()
+    limiter, gate = Endpoint("p:m", ProviderLimits(max_connections=1)), asyncio.Event()
     first = asyncio.create_task(limiter.ask(Guard(), sending(DONE, gate), 5.0))
     await asyncio.sleep(0)
     late = await limiter.ask(Guard(), sending(DONE), 0.01)

@@ -1,0 +1,138 @@
+"""The rate limiter of a cluster, which the breaker actor hosts, and its client in other actors.
+
+Each client has one channel. Its permits end when that channel closes, so the slots of a lost
+process come back without leases. While the actor is unavailable, limited calls wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from agentraft_ray._providers.permits import Permits, Ticket
+from agentraft_ray._providers.rate_limiter import LimitDemand, Priority, RateLimiter, Reservation
+from agentraft_ray.actors.rpc.messages import decode, encode
+from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
+from agentraft_ray.errors import AgentRaftError
+
+__all__ = ["RECONNECT_GRACE_S", "ClusterPermits", "LimiterSession"]
+
+_log = logging.getLogger("agentraft_ray")
+
+_RECONNECT_DELAY_S = 0.2
+RECONNECT_GRACE_S = 2.0
+"""How long a restarted actor waits for all clients to report their requests in flight."""
+
+
+class _Request(msgspec.Struct, frozen=True, array_like=True, tag=1):
+    number: int
+    demand: LimitDemand
+
+
+class _Release(msgspec.Struct, frozen=True, array_like=True, tag=2):
+    number: int
+    tokens: int | None
+
+
+class LimiterSession:
+    """The actor's end of one client's channel. It sends the number of each request that may start."""
+
+    def __init__(self, limiter: RateLimiter, channel: Channel) -> None:
+        self._limiter = limiter
+        self._channel = channel
+        self._reservations: dict[int, Reservation] = {}
+
+    def message_received(self, message: bytes) -> None:
+        """See `Receiver`."""
+        match decode(message, _Request | _Release):
+            case _Request(number, demand):
+                self._reservations[number] = self._limiter.request(demand, partial(self._channel.send, encode(number)))
+            case _Release(number, tokens):
+                self._limiter.release(self._reservations.pop(number), tokens)
+
+    def channel_closed(self, error: PeerLost) -> None:
+        """Withdraw the client's waiting requests, and then free its slots."""
+        reservations, self._reservations = self._reservations, {}
+        for reservation in sorted(reservations.values(), key=lambda one: (bool(one.entries), -one.number)):
+            self._limiter.release(reservation)
+
+
+class ClusterPermits(Permits):
+    """Permits from the breaker actor. The channel is opened at the first request.
+
+    Args:
+        peer: Returns the breaker actor.
+        loop: The event loop for the channel.
+    """
+
+    def __init__(self, peer: Callable[[], Peer], loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
+        self._peer = peer
+        self._loop = loop
+        self._counter = itertools.count()
+        self._numbers: dict[Ticket, int] = {}  # of the tickets that are not released
+        self._waiting: dict[int, Ticket] = {}
+        self._channel: Channel | None = None
+        self._connecting: asyncio.Task[None] | None = None
+        self._was_connected = False
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """See `Permits`."""
+        return self._loop
+
+    @property
+    def is_waiting(self) -> bool:
+        """See `ClientReceiver`."""
+        return bool(self._waiting)
+
+    def message_received(self, message: bytes) -> None:
+        """See `Receiver`."""
+        if (ticket := self._waiting.pop(decode(message, int), None)) is not None:
+            ticket.grant()
+
+    def channel_closed(self, error: PeerLost) -> None:
+        """Reconnect if any request is waiting or in flight."""
+        self._channel = None
+        self._ensure_channel()
+
+    def _request(self, ticket: Ticket) -> None:
+        number = self._numbers[ticket] = next(self._counter)
+        self._waiting[number] = ticket
+        if self._channel is not None:
+            self._channel.send(encode(_Request(number, ticket.demand)))
+        self._ensure_channel()
+
+    def _release(self, ticket: Ticket, tokens: int | None) -> None:
+        number = self._numbers.pop(ticket)
+        self._waiting.pop(number, None)
+        if self._channel is not None:
+            self._channel.send(encode(_Release(number, tokens)))
+
+    def _ensure_channel(self) -> None:
+        if self._channel is None and self._numbers and (self._connecting is None or self._connecting.done()):
+            self._connecting = self._loop.create_task(self._connect())
+
+    async def _connect(self) -> None:
+        peer, has_warned = self._peer(), False
+        while self._numbers and self._channel is None:
+            try:
+                self._channel = await peer.open_channel(self, self._was_connected)
+            except AgentRaftError as error:
+                if not has_warned:
+                    _log.warning("Calls with a rate limit are waiting, because the breaker actor is unavailable: %s", error)
+                has_warned = True
+                await asyncio.sleep(_RECONNECT_DELAY_S)
+        if self._channel is not None:
+            self._was_connected = True
+            self._send_open_tickets(self._channel)
+
+    def _send_open_tickets(self, channel: Channel) -> None:
+        for ticket, number in self._numbers.items():
+            demand = ticket.demand if number in self._waiting else ticket.demand._replace(priority=Priority.IMMEDIATE)
+            channel.send(encode(_Request(number, demand)))
