@@ -92,6 +92,7 @@ class TrialInterceptor:
     Attributes:
         is_injected: Whether the run has reached the fault.
         is_applicable: False if the fault turned out not to change the value.
+        is_quiet: Whether the run's failures are expected, and are not logged.
         undeclared: The tools that the run needed but was not allowed to call. The run has then failed.
         tools: The tools that have run.
         verdicts: With `stops_at_guard`, the guard's verdicts.
@@ -113,6 +114,7 @@ class TrialInterceptor:
         self.injection = injection
         self.is_injected = injection is not None and injection.disruption == "killed_worker"  # the cut of the log is the fault
         self.is_applicable = True
+        self.is_quiet = injection is not None
         self.undeclared: set[str] = set()
         self.tools: set[str] = set()
         self.verdicts: list[RuleVerdict] | None = None

@@ -19,7 +19,7 @@ from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._injection import TrialInterceptor, without_verifiers
+from agentraft_ray.evaluation._injection import Safety, TrialInterceptor, without_verifiers
 from agentraft_ray.evaluation._recording import Recording, read_recording
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Pipeline, Task
@@ -83,7 +83,7 @@ def check_placement(pipeline: Pipeline) -> None:
 def _is_outside_trial(_: logging.LogRecord) -> bool:
     """Filter the warnings that injected faults cause."""
     interceptor = current_interceptor.get()
-    return not isinstance(interceptor, TrialInterceptor) or (interceptor.injection is None and not interceptor.undeclared)
+    return not isinstance(interceptor, TrialInterceptor) or not (interceptor.is_quiet or interceptor.undeclared)
 
 
 class Sandbox:
@@ -111,6 +111,12 @@ class Sandbox:
         """Run a task from its beginning."""
         async with self._coordinator(interceptor) as coordinator:
             return await self._finish(coordinator, run_id, task, interceptor, 0, FREE)
+
+    async def measure(self, task: Task, *, verifies: bool = True) -> SandboxRun:
+        """Run a task whose own steps make the faults, without logging them. Every tool may run."""
+        interceptor = TrialInterceptor(Safety(allowed=None), verifies=verifies)
+        interceptor.is_quiet = True
+        return await self.run(task, task.id, interceptor)
 
     async def resume(self, cut: int, interceptor: TrialInterceptor) -> SandboxRun:
         """Continue the interceptor's clean run after its first `cut` records."""

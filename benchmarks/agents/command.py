@@ -15,7 +15,7 @@ import msgspec
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from benchmarks.agents.answers import Served
 from benchmarks.agents.scenarios import SCENARIOS
-from benchmarks.agents.trials import LAYERS, Ended, Layer, Stage, alone, close_agent, launched, play, refused_in, wrapped
+from benchmarks.agents.trials import LAYERS, Ended, Layer, Stage, close_agent, launched, play, refused_in, runner
 from benchmarks.faults.scenario import Outcome, check_count
 from benchmarks.terminal import heading, progress_on, share, table, wilson
 
@@ -108,8 +108,8 @@ def _on_cluster(directory: str, layers: Sequence[tuple[Stage, Layer]], trials: i
     with launched(directory, workers=workers) as cluster:
         for stage, layer in layers:
             with progress_on(f"{stage.name}, {layer.name}, on the cluster") as progress:
-                coordinator = wrapped(stage, layer, retries, cluster)
-                found[stage.name, layer.name] = asyncio.run(play(coordinator, stage, layer.name, trials, progress))
+                run = runner(stage, layer, retries, cluster)
+                found[stage.name, layer.name] = asyncio.run(play(run, stage, layer.name, trials, progress))
     return found
 
 
@@ -121,14 +121,10 @@ async def _here(
     layers: list[tuple[Stage, Layer]] = []
     for stage in stages:
         for name in names:
-            if name == "none":
-                found[stage.name, name] = await alone(stage, trials)
-                continue
             layer = Layer(name, await refused_in(stage) if name == "gate" else ())
-            layers.append((stage, layer))
+            layers += [] if name == "none" else [(stage, layer)]
             with progress_on(f"{stage.name}, {name}") as progress:
-                async with wrapped(stage, layer, options.retries) as coordinator:
-                    found[stage.name, name] = await play(coordinator, stage, name, trials, progress)
+                found[stage.name, name] = await play(runner(stage, layer, options.retries), stage, name, trials, progress)
     await close_agent(stages[0].served)
     return found, layers
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, NamedTuple, TypedDict
 
 from agentraft_ray import (
-    Coordinator,
     Pipeline,
     RulesVerifier,
     RunResult,
@@ -27,6 +26,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.evaluation._sandbox import Sandbox
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier._content import structured
 from agentraft_ray.verifier.base import ask
@@ -36,10 +36,10 @@ from agentraft_ray.verifier.composite import QuorumVerifier
 from agentraft_ray.verifier.grounding import GroundingVerifier
 from agentraft_ray.verifier.schema import SchemaVerifier
 from benchmarks.agents.answers import RECORDED, RECORDED_BY, AgentGone, Answers, Banked, Recorded, Served
-from benchmarks.agents.scenarios import AgentStep, Case, Scenario, Sources, ToolRefused, fields_of, generated, scenario_of
+from benchmarks.agents.scenarios import AgentStep, Case, Scenario, Sources, fields_of, generated, scenario_of
 from benchmarks.faults.scenario import Outcome
 
-__all__ = ["LAYERS", "Ended", "Layer", "Panel", "Served", "Stage", "alone", "close_agent", "launched", "play", "refused_in", "wrapped"]
+__all__ = ["LAYERS", "Ended", "Layer", "Panel", "Served", "Stage", "close_agent", "launched", "play", "refused_in", "runner"]
 
 # Who judges the agent's answers: fixed rules, the library's deterministic checks, a gate that refuses.
 #
@@ -329,15 +329,26 @@ def launched(directory: str, *, workers: int) -> Cluster:
     return Cluster.launch(name="agents", directory=directory, workers=workers, worker_cpus=0.0, verifier_cpus=0.0, log_to_driver=False)
 
 
-def wrapped(stage: Stage, layer: Layer, retries: int, cluster: Cluster | None = None) -> Coordinator:
-    """The scenario under a layer, in this process or on a cluster."""
+Run = Callable[[Task], Awaitable[RunResult]]
+
+
+def runner(stage: Stage, layer: Layer, retries: int, cluster: Cluster | None = None) -> Run:
+    """Return a function that runs a task under a layer: on the engine of `agentraft eval`, or on a cluster."""
     where: dict[str, Any] = {"store": "memory"} if cluster is None else {"cluster": cluster}
-    panel = LayerPanel(stage, layer)
-    return wrap(stage.pipeline, verifier=panel, max_retries=retries, failure_threshold=_NEVER, cooldown_seconds=0.0, **where)
+    panel = RulesVerifier() if layer.name == "none" else LayerPanel(stage, layer)
+    coordinator = wrap(stage.pipeline, verifier=panel, max_retries=retries, failure_threshold=_NEVER, cooldown_seconds=0.0, **where)
+    if cluster is not None:
+        return coordinator.run
+    sandbox = Sandbox(coordinator.compiled)
+
+    async def run(task: Task) -> RunResult:
+        return (await sandbox.measure(task, verifies=layer.name != "none")).result
+
+    return run
 
 
 async def play(
-    coordinator: Coordinator,
+    run_task: Run,
     stage: Stage,
     layer: str,
     trials: int,
@@ -350,7 +361,7 @@ async def play(
         nonlocal made
         async with room:
             task = Task(stage.scenario.title, {"trial": number}, id=f"{stage.name}-{layer}-{number}")
-            result = await coordinator.run(task)
+            result = await run_task(task)
         made += 1
         progress(made, trials)
         return _ended(stage, number, result)
@@ -366,25 +377,6 @@ def _ended(stage: Stage, number: int, result: RunResult) -> Ended:
     is_right = result.success and stage.scenario.is_right(stage.case(number), result.output)
     outcome = Outcome.SUCCESS if is_right else Outcome.SILENT_CORRUPTION if result.success else Outcome.CAUGHT_FAILURE
     return Ended(outcome, result.is_parked, len(attempts), sum(attempts))
-
-
-async def alone(stage: Stage, trials: int) -> list[Ended]:
-    """The agent without this library: the first answer to everything is taken."""
-    return [Ended(outcome) for outcome in await asyncio.gather(*(_unprotected(stage, number) for number in range(trials)))]
-
-
-async def _unprotected(stage: Stage, number: int) -> Outcome:
-    scenario, case = stage.scenario, stage.case(number)
-    outputs: dict[str, Any] = {}
-    for step in scenario.steps:
-        if isinstance(step, AgentStep):
-            outputs[step.name] = (await stage.answers.get(step.family, step.item(case, outputs), 0, trial=number)).output
-            continue
-        try:
-            outputs[step.name] = step.run(case, outputs)
-        except ToolRefused:
-            return Outcome.CAUGHT_FAILURE
-    return Outcome.SUCCESS if scenario.is_right(case, outputs[scenario.steps[-1].name]) else Outcome.SILENT_CORRUPTION
 
 
 async def refused_in(stage: Stage) -> tuple[str, ...]:

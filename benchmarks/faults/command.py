@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
-from benchmarks.faults.measure import Disagreement, Engine, core_counts, measure
+from benchmarks.faults.measure import Engine, local_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, Report, findings_of, text_of
 from benchmarks.faults.scenario import TRIALS_MAX, check_count, key_of
 from benchmarks.terminal import progress_on
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = _parser().parse_args(words)
     try:
         return _run(options)
-    except (Disagreement, VerifierUnavailable) as error:
+    except VerifierUnavailable as error:
         print(f"benchmarks: {error}", file=sys.stderr)
         return _FAILED
     except AgentRaftError as error:
@@ -54,7 +54,7 @@ def _run(options: argparse.Namespace) -> int:
     scenarios = [cell.scenario for report in reports for cell in report.cells]
     with _engine(options) as engine, progress_on("trials") as progress:
         counts = measure(scenarios, seed=options.seed, trials=trials, engine=engine, workers=options.workers, progress=progress)
-    name = "cluster" if options.cluster else "core"
+    name = "cluster" if options.cluster else "local"
     findings = findings_of(reports, counts, seed=options.seed, trials=trials, engine=name)
     print(f"{trials:,} trials a case, seed {options.seed}, engine {name}\n")
     for text in text_of(findings):
@@ -123,13 +123,13 @@ def _engine(options: argparse.Namespace) -> Iterator[Engine]:
         with on_cluster(options.address) as engine:
             yield engine
     else:
-        yield core_counts
+        yield local_counts
 
 
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks [faults]",
-        description="What the layer buys where agents and verifiers err at known rates. Every trial is a run through the real protocol; "
+        description="What the layer buys where agents and verifiers err at known rates. Every trial is a run on the engine of `agentraft eval`; "
         "every figure is printed beside what a formula says, and a disagreement ends the program with exit code 1. "
         "Real agents in place of simulated ones: python -m benchmarks faults agents --help",
         epilog="reports: " + ", ".join(REPORTS) + "; benchmarks/README.md explains them",

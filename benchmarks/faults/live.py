@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray import Coordinator, LLMVerifier, Pipeline, RulesVerifier, RunResult, Step, StepContext, TieredVerifier, Verifier, wrap
+from agentraft_ray import LLMVerifier, Pipeline, RulesVerifier, RunResult, Step, StepContext, TieredVerifier, Verifier
 from agentraft_ray._providers import secrets_of
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.pipeline import Criticality, Task
@@ -21,7 +21,7 @@ from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier.base import ask
 from agentraft_ray.verifier.llm import detect
 from benchmarks.faults.formulas import predictions_of
-from benchmarks.faults.measure import CAUGHT, PARKED, SILENT, SUCCESS, Counts, TrialResult, added, count_of
+from benchmarks.faults.measure import CAUGHT, PARKED, SILENT, SUCCESS, Counts, TrialResult, added, count_of, sandbox_of
 from benchmarks.faults.reports import OUTCOMES, Cell, Report, Result, report_text
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel, check_count, draw, key_of
 from benchmarks.terminal import WIDTH, Interval, heading, paragraph, percent, progress_on, share, table, wilson
@@ -164,7 +164,6 @@ def request_of(key: int, number: int, kind: ErrorType) -> VerifyInput:
 _WITH_A_VERIFIER = ("headline", "length")  # the others vary a simulated one
 _SAMPLES_MAX = 10_000
 _AT_A_TIME = 8  # questions, or runs
-_NEVER = 1_000_000_000  # rejections in a row that would open a breaker: the trials are to be independent
 _FIRST_TRIES, _PAUSE_S = 3, 1.0
 _SILENT = (VerdictKind.ABSTAIN.value, VerdictKind.FAULT.value)
 
@@ -392,27 +391,21 @@ async def live_counts(
     model = TrialModel(scenario, seed)
     room = asyncio.Semaphore(_AT_A_TIME)
     parts: list[Counts] = []
-    async with _coordinator(model, verifier) as coordinator:
+    steps = [Step(f"step-{number}", _agent(model, number), goal=goal_of(number)) for number in range(scenario.n_steps)]
+    sandbox = sandbox_of(scenario, Pipeline(steps, name="faulty-agents"), verifier)
 
-        async def run(trial: int) -> None:
-            async with room:
-                result = await coordinator.run(task_of(model.key, trial, f"live-{trial}"))
-            parts.append(_counts(model, trial, result))
-            progress(len(parts), trials)
+    async def run(trial: int) -> None:
+        async with room:
+            result = (await sandbox.measure(task_of(model.key, trial, f"live-{trial}"))).result
+        parts.append(_counts(model, trial, result))
+        progress(len(parts), trials)
 
-        await asyncio.gather(*map(run, range(trials)))
+    await asyncio.gather(*map(run, range(trials)))
     return added(parts)
 
 
-def _coordinator(model: TrialModel, verifier: Verifier) -> Coordinator:
-    scenario = model.scenario
-    steps = [Step(f"step-{number}", _agent(model, number), goal=goal_of(number)) for number in range(scenario.n_steps)]
-    pipeline = Pipeline(steps, name="faulty-agents")
-    return wrap(pipeline, verifier=verifier, store="memory", max_retries=scenario.max_retries, failure_threshold=_NEVER)
-
-
-def _agent(model: TrialModel, step: int) -> Callable[[StepContext], str]:
-    def answer(ctx: StepContext) -> str:
+def _agent(model: TrialModel, step: int) -> Callable[[StepContext], Awaitable[str]]:
+    async def answer(ctx: StepContext) -> str:
         trial = int(ctx.task.inputs["trial"])
         made_at = model.made_at(trial, step, ctx.attempt)
         is_right = model.output(trial, step, made_at) is Kind.RIGHT

@@ -1,4 +1,4 @@
-"""Runs trials through the real protocol and counts them, in one process or several: one scenario with the layer and without it.
+"""Runs trials on the engine of `agentraft eval` and counts them, in one process or several: one scenario with the layer and without it.
 
 Counts are whole numbers that add up in any order, so they depend on the scenario, the seed and the number of trials alone.
 """
@@ -12,18 +12,15 @@ import multiprocessing
 import signal
 from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NamedTuple
 
-from agentraft_ray._protocol.machine import RunMachine
-from agentraft_ray._protocol.messages import AnyEvent, RunStep, StepReturned, Tick, VerdictReturned, Verify
-from agentraft_ray._protocol.plan import PlanSpec, Policies, StepSpec, fingerprint_of
-from agentraft_ray._protocol.records import OwnerClaimed, Record, RunAdmitted, TaskRecord, encode_record
-from agentraft_ray._protocol.state import RunState, fold
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.taxonomy import Cost, VerificationResult
+from agentraft_ray import Pipeline, RunResult, wrap
+from agentraft_ray._protocol.records import RolledBack
+from agentraft_ray.evaluation._sandbox import Sandbox
 from agentraft_ray.verifier.base import Verifier
-from benchmarks.faults.scenario import OUTPUTS, TRIALS_MAX, TRUTH, VERIFIERS_MAX, Kind, Scenario, TrialModel, check_count
+from benchmarks.faults.scenario import TRIALS_MAX, TRUTH, Kind, Scenario, TrialModel, check_count
+from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of
 
 __all__ = [
     "CAUGHT",
@@ -33,30 +30,19 @@ __all__ = [
     "Aggregate",
     "Comparison",
     "Counts",
-    "Disagreement",
     "Engine",
-    "TrialHost",
     "TrialResult",
     "added",
     "comparison_of",
-    "core_counts",
+    "local_counts",
     "count_of",
     "evaluate",
     "measure",
-    "verdict_of",
+    "result_of",
+    "sandbox_of",
 ]
 
-# A trial through the real protocol: one run of `RunMachine`, driven by the leanest host there can be.
-#
-# The host keeps the machine's one rule (append, then act; the log is a list, or nothing) and answers at once: agents and verifiers are the
-# draws of a `TrialModel`. What was shipped is read from the run's folded log by digests, never from what the host believes.
-
-SUCCESS, SILENT, CAUGHT, PARKED = range(4)  # PARKED waits for a person: nothing was shipped either
-OWNER = "simulated-owner"
-_NAME = "panel"
-_RIGHT, _WRONG = Kind.RIGHT, Kind.WRONG
-_GENERATED = Cost(1, 0.0, 0.0)  # generations are booked as tokens, verdicts as seconds: the run's own log then counts both
-_CLAIMED = OwnerClaimed(1, OWNER, 0.0)
+SUCCESS, SILENT, CAUGHT, PARKED = range(4)  # PARKED waits for a human, so nothing was shipped either
 
 
 class TrialResult(NamedTuple):
@@ -68,109 +54,18 @@ class TrialResult(NamedTuple):
     rollbacks: int
 
 
-_PASSES = [VerificationResult.ok(verifier=_NAME, cost=Cost(0, 0.0, float(asked))) for asked in range(VERIFIERS_MAX + 1)]
-_REJECTIONS: dict[ErrorType, list[VerificationResult]] = {
-    kind: [VerificationResult.fail(kind, verifier=_NAME, cost=Cost(0, 0.0, float(asked))) for asked in range(VERIFIERS_MAX + 1)]
-    for kind in ErrorType
-    if kind is not ErrorType.NONE
-}
+def sandbox_of(scenario: Scenario, pipeline: Pipeline, verifier: Verifier) -> Sandbox:
+    """Return the engine's sandbox for a pipeline under a scenario's retries and rollbacks."""
+    return Sandbox(wrap(pipeline, verifier=verifier, store="memory", **policy_of(scenario)).compiled)
 
 
-def verdict_of(model: TrialModel, place: int, is_wrong: bool) -> VerificationResult:
-    """The panel's verdict about an output; a false alarm says GOAL_DRIFT."""
-    is_rejected, asked = model.verdict(place, is_wrong)
-    if not is_rejected:
-        return _PASSES[asked]
-    return _REJECTIONS[model.error_class(place) if is_wrong else ErrorType.GOAL_DRIFT][asked]
-
-
-class TrialHost:
-    """Runs the trials of one model. `log`, where it is given, gets every record of the run as it is stored."""
-
-    def __init__(self, model: TrialModel) -> None:
-        scenario = model.scenario
-        policies = Policies(
-            verifier=_NAME,
-            max_rollback_depth=scenario.max_rollback_depth if scenario.fault.upstream else 0,
-            max_rollbacks=scenario.max_rollbacks,
-            verifier_retry_delay_s=0.0,
-        )
-        self._model = model
-        self._spec = PlanSpec("trial", (StepSpec("step", (), max_retries=scenario.max_retries),), scenario.n_steps, policies)
-        self._is_plain = not scenario.fault.upstream
-        self.state: RunState | None = None  # of the run that was last
-
-    def run(self, trial: int, log: list[bytes] | None = None) -> TrialResult:
-        """One trial from its admission to its end."""
-        machine, model, is_plain = admitted(f"trial-{trial}", self._spec, log), self._model, self._is_plain
-        while True:
-            ready = machine.take_ready()
-            if ready is None:
-                if machine.idle:
-                    break
-                machine.feed(Tick(), machine.wake_at or 0.0)
-                continue
-            if log is not None:
-                log.extend(ready.records)
-            for command in ready.commands:
-                if type(command) is RunStep:
-                    step, attempt = command.step, command.attempt
-                    made_at = model.made_at(trial, step, attempt)
-                    kind = model.output(trial, step, made_at, not is_plain and self._is_spoilt(machine.state, step))
-                    machine.feed(StepReturned(command.call, OUTPUTS[kind][made_at], _GENERATED), machine.now)
-                elif type(command) is Verify:
-                    machine.feed(self._judge(machine, trial, command), machine.now)
-        return self._result(machine)
-
-    def _is_spoilt(self, state: RunState, step: int) -> bool:
-        source = self._model.source_of(step)
-        return source is not None and TRUTH[state.output_digest(source)] is Kind.FLAWED
-
-    def _judge(self, machine: RunMachine, trial: int, command: Verify) -> AnyEvent:
-        model = self._model
-        place = model.place(trial, command.step, command.attempt)
-        if command.output is None:
-            return self._judge_suspect(machine, place, command)
-        if command.previous:  # the step insists on an output that was rejected, and there is no other mechanism to ask
-            return VerdictReturned(command.call, None)
-        verdict = verdict_of(model, place, TRUTH[command.output.digest] >= _WRONG)
-        source = None if self._is_plain else model.source_of(command.step)
-        if source is not None and not verdict.passed and model.blames(place, self._is_spoilt(machine.state, command.step)):
-            verdict = replace(verdict, blame=machine.plan.name(source))
-        return VerdictReturned(command.call, verdict)
-
-    def _judge_suspect(self, machine: RunMachine, place: int, command: Verify) -> AnyEvent:
-        is_bad = TRUTH[machine.state.output_digest(command.step)] is not _RIGHT
-        falls = self._model.falls(place, is_bad)
-        return VerdictReturned(command.call, _REJECTIONS[ErrorType.CONTRADICTION][1] if falls else _PASSES[1])
-
-    def _result(self, machine: RunMachine) -> TrialResult:
-        self.state = state = machine.state
-        return TrialResult(outcome_of(state), state.cost.tokens, int(state.cost.seconds), state.rollbacks)
-
-
-def admitted(run: str, spec: PlanSpec, log: list[bytes] | None = None) -> RunMachine:
-    """The machine of a run that was admitted and claimed just now."""
-    state = RunState(run)
-    first: Record = RunAdmitted(run, TaskRecord("simulated", b"\x80", run), spec, fingerprint_of(spec), 0.0)
-    for record in (first, _CLAIMED):
-        stored = encode_record(record)
-        state.apply(record, stored)
-        if log is not None:
-            log.append(stored)
-    machine = RunMachine(state, listening=False)
-    machine.start(0.0)
-    return machine
-
-
-def outcome_of(state: RunState) -> int:
-    """How a run ended, by what its log holds."""
-    if state.finished is None:
-        return PARKED
-    if state.finished.outcome != "succeeded":
-        return CAUGHT
-    is_right = all(TRUTH[state.output_digest(step)] is _RIGHT for step in range(state.plan.size))
-    return SUCCESS if is_right else SILENT
+def result_of(result: RunResult, rollbacks: int = 0) -> TrialResult:
+    """Return how a run of a simulated pipeline ended, by its committed outputs and its cost."""
+    if result.success:
+        outcome = SUCCESS if all(TRUTH[step.output] is Kind.RIGHT for step in result.steps) else SILENT
+    else:
+        outcome = PARKED if result.status == "waiting" else CAUGHT
+    return TrialResult(outcome, round(result.cost.usd_at_least), result.cost.tokens, rollbacks)
 
 
 Counts = dict[str, int]
@@ -184,20 +79,19 @@ Progress = Callable[[int, int], None]
 _BATCH = 500
 
 
-class Disagreement(RuntimeError):
-    """A run's log does not fold to the state that the run was in."""
+def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts:
+    """Make trials in this process. Without protection a trial ships its first attempts, so that arm needs no run."""
+    model, sandbox = TrialModel(scenario, seed), sandbox_of(scenario, pipeline_of(scenario.n_steps), SimulatedPanel())
 
+    async def count(trial: int) -> Counts:
+        run = await sandbox.measure(task_of(scenario, seed, trial))
+        rollbacks = sum(isinstance(record, RolledBack) for record in run.recording.records)
+        return count_of(result_of(run.result, rollbacks), model.right_unprotected(trial))
 
-def core_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts:
-    """Trials through the real protocol. The log of the first is folded again, and must lead to the state that its run was in."""
-    model, log = TrialModel(scenario, seed), list[bytes]()
-    host = TrialHost(model)
-    counts = [count_of(host.run(start, log), model.right_unprotected(start))]
-    run_id = f"trial-{start}"
-    if fold(run_id, log) != host.state:
-        raise Disagreement(f"{run_id} of seed {seed}, {scenario}: the fold of its log is not the state that the run was in")
-    counts += (count_of(host.run(trial), model.right_unprotected(trial)) for trial in range(start + 1, stop))
-    return added(counts)
+    async def count_all() -> Counts:
+        return added([await count(trial) for trial in range(start, stop)])
+
+    return asyncio.run(count_all())
 
 
 def count_of(trial: TrialResult, was_right: bool) -> Counts:
@@ -235,7 +129,7 @@ def measure(
     *,
     seed: int,
     trials: int,
-    engine: Engine = core_counts,
+    engine: Engine = local_counts,
     workers: int = 1,
     progress: Progress = lambda made, total: None,  # noqa: ARG005
 ) -> list[Counts]:
@@ -335,8 +229,8 @@ def comparison_of(scenario: Scenario, counts: Counts) -> Comparison:
 async def evaluate(scenario: Scenario, *, trials: int = 400, seed: int = 1234, verifier: Verifier | None = None) -> Comparison:
     """Run paired trials: the faults of all first attempts are the same with and without protection.
 
-    Simulated trials go through the protocol core, in a thread. With a `verifier` the agents return text of the drawn error classes, the
-    whole runtime runs them, and the scenario's own verifiers are left out.
+    Simulated trials run in a thread. With a `verifier` the agents return text of the drawn error classes, and the scenario's own
+    verifiers are left out.
 
     >>> import asyncio
     >>> found = asyncio.run(evaluate(Scenario(n_steps=5, recall=1.0, fpr=0.0), trials=50))

@@ -11,13 +11,10 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum, IntEnum
 from typing import Any, Final
 
-from agentraft_ray._identity import digest
-from agentraft_ray.checkpoint._codec import encode_output
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import Limits
 
 __all__ = [
-    "OUTPUTS",
     "OUTPUT_TEXTS",
     "TRIALS_MAX",
     "TRUTH",
@@ -226,11 +223,8 @@ _RIGHT, _WRONG = Kind.RIGHT, Kind.WRONG
 OUTPUT_TEXTS = tuple(tuple(f"{kind.name.lower()} {attempt}" for attempt in range(ATTEMPTS_MAX + 1)) for kind in Kind)
 """[kind][attempt that it was made at]: an output. Attempts agree only where a function repeats itself."""
 
-OUTPUTS = tuple(tuple(map(encode_output, row)) for row in OUTPUT_TEXTS)
-"""The same as they are stored."""
-
-TRUTH: dict[bytes, Kind] = {digest(data): kind for kind, row in zip(Kind, OUTPUTS, strict=True) for data in row}
-"""By the digest of a committed output: what it is."""
+TRUTH: dict[str, Kind] = {text: kind for kind, row in zip(Kind, OUTPUT_TEXTS, strict=True) for text in row}
+"""The kind of each output."""
 
 
 def _fault_thresholds(scenario: Scenario) -> list[list[tuple[int, int]]]:

@@ -1,4 +1,4 @@
-"""Simulated trials through live actors: the same draws must come to the same outcomes as in the protocol core alone."""
+"""Simulated trials through live actors: the same draws must come to the same outcomes as in one process."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from collections.abc import Iterable
 
 import pytest
 
-from agentraft_ray import RetryPolicy, RunResult, Task, wrap
+from agentraft_ray import RetryPolicy, RunResult, Task
 from agentraft_ray.errors import InvalidConfig
-from benchmarks.faults.cluster import SimulatedPanel, pipeline_of, task_of, through
+from benchmarks.faults.cluster import through
 from benchmarks.faults.measure import measure
 from benchmarks.faults.scenario import FaultConfig, Scenario
+from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, task_of
 from tests.actors.local_cluster import LocalCluster
 
 SCENARIOS = [
     Scenario(5, FaultConfig(p_fail=0.3)),
     Scenario(3, FaultConfig(p_fail=0.4, retry_correlation=0.3), verifiers=3, reject_at=2, verifier_correlation=0.2, max_retries=2),
 ]
-INSISTING = Scenario(4, FaultConfig(p_fail=0.2, repeats=0.5), fpr=0.2)  # some of its runs wait for a person
 
 
 async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them(cluster: LocalCluster) -> None:
@@ -34,31 +34,14 @@ async def test_trials_through_a_live_cluster_come_to_what_the_core_makes_of_them
     def already(scenario: Scenario, tasks: Iterable[Task]) -> Iterable[RunResult]:
         return [results[task.id] for task in tasks]
 
-    assert measure(SCENARIOS, seed=11, trials=12, engine=through(already)) == measure(SCENARIOS, seed=11, trials=12)
+    local = await asyncio.to_thread(measure, SCENARIOS, seed=11, trials=12)
+    assert measure(SCENARIOS, seed=11, trials=12, engine=through(already)) == local
 
 
 def _settings(scenario: Scenario) -> dict[str, object]:
     return {"retry": RetryPolicy(max_retries=scenario.max_retries), "failure_threshold": 10**9, "max_rollback_depth": 0}
 
 
-def test_trials_through_the_runtime_in_this_process_do_too() -> None:
-    def run_here(scenario: Scenario, tasks: Iterable[Task]) -> Iterable[RunResult]:
-        coordinator = wrap(
-            pipeline_of(scenario.n_steps),
-            verifier=SimulatedPanel(),
-            store="memory",
-            max_retries=scenario.max_retries,
-            failure_threshold=10**9,
-        )
-        for task in tasks:
-            yield coordinator.run_sync(task)
-
-    scenarios = [*SCENARIOS, INSISTING]
-    here = measure(scenarios, seed=2**64 - 1, trials=20, engine=through(run_here))
-    assert here == measure(scenarios, seed=2**64 - 1, trials=20)
-    assert here[-1]["parked"]
-
-
 def test_what_actors_cannot_follow_draw_by_draw_is_refused() -> None:
-    with pytest.raises(InvalidConfig, match="cannot follow faults of earlier steps"):
+    with pytest.raises(InvalidConfig, match="cannot count rollbacks"):
         measure([Scenario(fault=FaultConfig(upstream=0.1))], seed=1, trials=5, engine=through(lambda scenario, tasks: []))

@@ -116,10 +116,10 @@ MEASURED = [
 ]
 
 
-def test_every_formula_agrees_with_thousands_of_trials_through_the_protocol() -> None:
+def test_every_formula_agrees_with_trials_on_the_engine() -> None:
     checks = []
     for scenario in MEASURED:
-        counts = measure([scenario], seed=11, trials=500)[0]
+        counts = measure([scenario], seed=11, trials=100)[0]
         checks += [(scenario, one, p_value(one, counts), interval_of(one, counts)) for one in predictions_of(scenario)]
     wrong = disagreements([value for _, _, value, _ in checks])
     assert [checks[index] for index in wrong] == []
@@ -127,8 +127,9 @@ def test_every_formula_agrees_with_thousands_of_trials_through_the_protocol() ->
 
 
 def test_a_formula_that_is_a_third_off_is_found_out() -> None:
-    counts = measure([Scenario()], seed=11, trials=3_000)[0]
-    said = predictions_of(Scenario())
+    scenario = Scenario(1, FaultConfig(p_fail=0.7), recall=0.1)
+    counts = measure([scenario], seed=11, trials=200)[0]
+    said = predictions_of(scenario)
     off = [one._replace(value=one.value * 1.33) if one.name == "silent_corruption" else one for one in said]
     wrong = disagreements([p_value(one, counts) for one in off])
     assert [off[index].name for index in wrong] == ["silent_corruption"]

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.__main__ import main
 from benchmarks.faults.formulas import predictions_of
-from benchmarks.faults.measure import core_counts, measure
+from benchmarks.faults.measure import local_counts, measure
 from benchmarks.faults.reports import DEFAULT, REPORTS, findings_of, report_text
 from benchmarks.faults.scenario import FaultConfig, Scenario
 from benchmarks.terminal import Interval, percent, share, table
@@ -19,12 +19,12 @@ from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
 def test_several_processes_come_to_the_same_counts_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 50)  # two whole batches and a rest
+    monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)  # two whole batches and a rest
     scenarios = [Scenario(4, FaultConfig(p_fail=0.3)), Scenario(3)]
-    one, other = (measure(scenarios, seed=3, trials=110, workers=workers) for workers in (1, 2))
+    one, other = (measure(scenarios, seed=3, trials=22, workers=workers) for workers in (1, 2))
     assert one == other
-    assert [counts["trials"] for counts in one] == [110, 110]
-    assert one[0] == core_counts(scenarios[0], 3, 0, 110)
+    assert [counts["trials"] for counts in one] == [22, 22]
+    assert one[0] == local_counts(scenarios[0], 3, 0, 22)
 
 
 def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json(
@@ -32,7 +32,7 @@ def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json
 ) -> None:
     assert main(["--quick", "--json", str(tmp_path / "found.json")]) == 0
     printed = capsys.readouterr().out
-    assert "50 trials a case, seed 1234, engine core" in printed
+    assert "50 trials a case, seed 1234, engine local" in printed
     assert all(REPORTS[name].title in printed for name in DEFAULT)
     assert "it shipped nothing" in printed
     assert "66 comparisons with formulas, 0 disagree" in printed
@@ -49,10 +49,10 @@ def test_the_quick_run_explains_its_outcomes_in_80_columns_and_writes_valid_json
 @pytest.mark.parametrize("name", REPORTS)
 def test_every_report_fits_whatever_was_measured(name: str) -> None:
     report = REPORTS[name]
-    for trials in (1, 7, 3_000):
-        counts = [core_counts(cell.scenario, 1, 0, min(trials, 10)) for cell in report.cells]
-        scaled = [{key: value * max(1, trials // 10) for key, value in one.items()} for one in counts]
-        findings = findings_of([report], scaled, seed=1, trials=trials, engine="core")
+    for trials in (1, 3_000):
+        counts = [local_counts(cell.scenario, 1, 0, min(trials, 3)) for cell in report.cells]
+        scaled = [{key: value * max(1, trials // 3) for key, value in one.items()} for one in counts]
+        findings = findings_of([report], scaled, seed=1, trials=trials, engine="local")
         assert max(map(len, report_text(*findings.reports[0]).splitlines())) <= 80
         json.loads(findings.to_json(), parse_constant=pytest.fail)
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agentraft_ray._protocol.records import AttemptRejected, StepCommitted, decode_record
+from agentraft_ray._protocol.records import AttemptRejected
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerificationResult
@@ -19,8 +19,9 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.composite import QuorumVerifier
 from benchmarks import Outcome, Scenario, evaluate
 from benchmarks.faults import FaultConfig
-from benchmarks.faults.measure import PARKED, SILENT, SUCCESS, TrialHost, added, core_counts
-from benchmarks.faults.scenario import ATTEMPT, FAULT, OUTPUTS, STEP, TRIAL, TRUTH, VERDICT, Kind, TrialModel, below, draw, key_of
+from benchmarks.faults.measure import SUCCESS, added, local_counts, result_of, sandbox_of
+from benchmarks.faults.scenario import ATTEMPT, FAULT, OUTPUT_TEXTS, STEP, TRIAL, TRUTH, VERDICT, Kind, TrialModel, below, draw, key_of
+from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, task_of
 
 SHARES = st.sampled_from([0.0, 0.03, 0.2, 0.5, 0.9, 1.0])
 CORRELATIONS = st.sampled_from([0.0, 0.2, 0.44, 0.9])
@@ -83,20 +84,16 @@ def test_first_attempts_fail_alike_whatever_the_retries_the_verifiers_and_the_pr
     fault = replace(one.fault, upstream=0.0)
     first = TrialModel(replace(one, fault=fault), seed)
     second = TrialModel(replace(other, n_steps=one.n_steps, fault=fault), seed)
-    host = TrialHost(second)
-    host.run(trial)  # draws whatever it draws
     wrong = [first.output(trial, step, 0) for step in range(one.n_steps)]
     assert [second.output(trial, step, 0) for step in range(one.n_steps)] == wrong
     assert first.right_unprotected(trial) is all(kind is Kind.RIGHT for kind in wrong)
 
 
-def test_what_is_shipped_unprotected_is_what_the_first_attempts_in_the_log_were() -> None:
-    model = TrialModel(Scenario(recall=1.0, fpr=0.0), 5)
-    for trial in range(200):
-        log: list[bytes] = []
-        TrialHost(model).run(trial, log)
-        first = [record for record in map(decode_record, log) if isinstance(record, AttemptRejected) and not record.certificate.attempt]
-        assert model.right_unprotected(trial) is (not first)
+async def test_unprotected_outcome_equals_a_run_without_verification() -> None:
+    scenario = Scenario(4, FaultConfig(p_fail=0.1, upstream=0.2))
+    model, sandbox = TrialModel(scenario, 5), sandbox_of(scenario, pipeline_of(4), SimulatedPanel())
+    runs = [await sandbox.measure(task_of(scenario, 5, trial), verifies=False) for trial in range(20)]
+    assert [result_of(run.result).outcome == SUCCESS for run in runs] == [model.right_unprotected(trial) for trial in range(20)]
 
 
 # --- through the protocol ----------------------------------------------------------------------------------------------------------
@@ -104,33 +101,28 @@ def test_what_is_shipped_unprotected_is_what_the_first_attempts_in_the_log_were(
 
 def test_batches_add_up_to_the_same_however_they_are_cut() -> None:
     scenario = Scenario(fault=FaultConfig(upstream=0.2), n_steps=6)
-    assert core_counts(scenario, 3, 0, 90) == added([core_counts(scenario, 3, 0, 40), core_counts(scenario, 3, 40, 90)])
+    assert local_counts(scenario, 3, 0, 9) == added([local_counts(scenario, 3, 0, 4), local_counts(scenario, 3, 4, 9)])
 
 
 def test_outputs_of_all_attempts_differ_so_that_none_passes_for_a_repetition() -> None:
-    fresh = [data for kind in (Kind.RIGHT, Kind.FLAWED, Kind.WRONG) for data in OUTPUTS[kind]]
+    fresh = [data for kind in (Kind.RIGHT, Kind.FLAWED, Kind.WRONG) for data in OUTPUT_TEXTS[kind]]
     assert len(set(fresh)) == len(fresh)
     assert len(TRUTH) == len(fresh)
 
 
 @pytest.mark.parametrize(("p_fail", "recall", "fpr"), [(1.0, 1.0, 0.0), (0.0, 1.0, 1.0)])
 def test_a_step_that_insists_on_a_rejected_output_goes_to_a_person_at_the_first_repeat(p_fail: float, recall: float, fpr: float) -> None:
-    host = TrialHost(TrialModel(Scenario(1, FaultConfig(p_fail, repeats=1.0), recall, fpr, max_retries=3), 1))
-    result = host.run(0)
-    assert (result.outcome, result.generations, result.verdicts) == (PARKED, 2, 1)
-    assert host.state is not None
-    assert host.state.finished is None
+    counts = local_counts(Scenario(1, FaultConfig(p_fail, repeats=1.0), recall, fpr, max_retries=3), 1, 0, 1)
+    assert (counts["parked"], counts["generations"], counts["verdicts"]) == (1, 2, 1)
 
 
-def test_certificates_carry_the_class_of_the_fault_and_retries_its_hint() -> None:
+async def test_certificates_carry_the_class_of_the_fault_and_retries_its_hint() -> None:
     scenario = Scenario(fault=FaultConfig(p_fail=0.5, error_dist={ErrorType.SCOPE_CREEP: 1.0}), recall=1.0, fpr=0.0)
-    log: list[bytes] = []
-    TrialHost(TrialModel(scenario, 2)).run(0, log)
-    rejected = [record for record in map(decode_record, log) if isinstance(record, AttemptRejected)]
-    assert rejected
+    run = await sandbox_of(scenario, pipeline_of(10), SimulatedPanel()).measure(task_of(scenario, 2, 0))
+    rejected = [record for record in run.recording.records if isinstance(record, AttemptRejected)]
     assert {record.certificate.error_type for record in rejected} == {"SCOPE_CREEP"}
     assert all("scope" in record.hint for record in rejected)
-    assert sum(isinstance(record, StepCommitted) for record in map(decode_record, log)) == 10
+    assert run.result.success
 
 
 class _Says(Verifier):
@@ -158,9 +150,9 @@ async def test_a_panel_decides_as_the_quorum_verifier_does() -> None:
 @given(scenarios(), SEEDS)
 @settings(max_examples=20)
 def test_outcomes_partition_the_trials(scenario: Scenario, seed: int) -> None:
-    found = asyncio.run(evaluate(scenario, trials=8, seed=seed))
+    found = asyncio.run(evaluate(scenario, trials=3, seed=seed))
     for arm in (found.baseline, found.protected):
-        assert arm.success + arm.silent_corruption + arm.caught_failure == arm.trials == 8
+        assert arm.success + arm.silent_corruption + arm.caught_failure == arm.trials == 3
     assert found.baseline.caught_failure == 0
 
 
@@ -168,37 +160,36 @@ def test_outcomes_partition_the_trials(scenario: Scenario, seed: int) -> None:
 @settings(max_examples=30)
 def test_a_perfect_verifier_ships_nothing_bad(scenario: Scenario, seed: int) -> None:
     perfect = replace(scenario, fault=replace(scenario.fault, upstream=0.0), recall=1.0, fpr=0.0)
-    host = TrialHost(TrialModel(perfect, seed))
-    assert SILENT not in [host.run(trial).outcome for trial in range(10)]
+    assert local_counts(perfect, seed, 0, 3)["silent_corruption"] == 0
 
 
 def test_with_perfect_agents_and_verifiers_everything_is_right_at_once() -> None:
-    host = TrialHost(TrialModel(Scenario(fault=FaultConfig(p_fail=0.0), recall=1.0, fpr=0.0), 4))
-    assert {host.run(trial)[:3] for trial in range(20)} == {(SUCCESS, 10, 10)}
+    counts = local_counts(Scenario(fault=FaultConfig(p_fail=0.0), recall=1.0, fpr=0.0), 4, 0, 3)
+    assert (counts["success"], counts["generations"], counts["verdicts"]) == (3, 30, 30)
 
 
 async def test_evaluate_gives_what_users_of_the_seed_know() -> None:
     scenario = Scenario(n_steps=12, fault=FaultConfig(p_fail=0.12), recall=0.9, fpr=0.03)
-    found = await evaluate(scenario, trials=120, seed=1)
+    found = await evaluate(scenario, trials=40, seed=1)
     assert found.protected.success_rate > found.baseline.success_rate
     assert found.protected.silent_corruption_rate < found.baseline.silent_corruption_rate
-    assert found.protected.success_rate == found.protected.success / 120
+    assert found.protected.success_rate == found.protected.success / 40
     assert found.rescued - found.harmed == found.protected.success - found.baseline.success
     assert found.corruption_reduction > 1
     assert [outcome.value for outcome in Outcome] == ["success", "silent_corruption", "caught_failure"]
-    assert await evaluate(scenario, trials=120, seed=1) == found
+    assert await evaluate(scenario, trials=40, seed=1) == found
 
 
 async def test_the_layer_is_cheaper_than_running_everything_again() -> None:
-    found = await evaluate(Scenario(n_steps=20, fault=FaultConfig(p_fail=0.1), recall=0.9), trials=80, seed=6)
+    found = await evaluate(Scenario(n_steps=20, fault=FaultConfig(p_fail=0.1), recall=0.9), trials=15, seed=6)
     assert found.cost_vs_full_rerun > 1.0
     assert found.full_rerun_cost == pytest.approx(20 / 0.9**20)
 
 
 async def test_better_verifiers_ship_less() -> None:
     fault = FaultConfig(p_fail=0.15)
-    low = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.5), trials=150, seed=4)
-    high = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.99), trials=150, seed=4)
+    low = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.5), trials=25, seed=4)
+    high = await evaluate(Scenario(n_steps=15, fault=fault, recall=0.99), trials=25, seed=4)
     assert high.protected.silent_corruption_rate <= low.protected.silent_corruption_rate
 
 

@@ -12,7 +12,7 @@ import pytest
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from benchmarks.__main__ import main
 from benchmarks.agents.answers import AgentGone, Served
-from benchmarks.agents.trials import Ended, Layer, Stage, launched, play, wrapped
+from benchmarks.agents.trials import Ended, Layer, Stage, launched, play, runner
 from benchmarks.faults.scenario import Outcome
 
 pytestmark = pytest.mark.ray
@@ -38,10 +38,10 @@ async def test_workers_ask_an_agent_behind_a_server_once_for_each_answer_and_ban
 
     def through_a_cluster(stage: Stage) -> tuple[list[Ended], str]:
         with launched(str(short_directory / "data"), workers=1) as cluster:
-            coordinator = wrapped(stage, Layer("rules"), 2, cluster)
-            ended = asyncio.run(play(coordinator, stage, "first", 2)) + asyncio.run(play(coordinator, stage, "again", 2))
+            run = runner(stage, Layer("rules"), 2, cluster)
+            ended = asyncio.run(play(run, stage, "first", 2)) + asyncio.run(play(run, stage, "again", 2))
             with pytest.raises(AgentGone, match="no more of that"):
-                asyncio.run(play(coordinator, stage, "more", 3))
+                asyncio.run(play(run, stage, "more", 3))
             return ended, bank.read_text(encoding="utf-8")
 
     async with ModelServer(says) as server:

@@ -1,0 +1,98 @@
+"""A scenario as a real pipeline: steps and a verifier that follow the draws of a `TrialModel` in whatever process they run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, TypedDict
+
+import msgspec
+
+from agentraft_ray._identity import digest
+from agentraft_ray.errors import ErrorType
+from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task
+from agentraft_ray.taxonomy import Cost, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput
+from benchmarks.faults.scenario import OUTPUT_TEXTS, TRUTH, FaultConfig, Kind, Scenario, TrialModel
+
+__all__ = ["SimulatedPanel", "pipeline_of", "policy_of", "task_of"]
+
+_NEVER = 1_000_000_000  # rejections in a row that open a breaker; trials must be independent
+
+
+class Policy(TypedDict):
+    """The arguments of `wrap` for a scenario."""
+
+    max_retries: int
+    max_rollback_depth: int
+    failure_threshold: int
+
+
+def policy_of(scenario: Scenario) -> Policy:
+    """Return the retries and rollbacks of a scenario."""
+    depth = scenario.max_rollback_depth if scenario.fault.upstream else 0
+    return Policy(max_retries=scenario.max_retries, max_rollback_depth=depth, failure_threshold=_NEVER)
+
+
+def task_of(scenario: Scenario, seed: int, trial: int) -> Task:
+    """Return the task of one trial. It carries all that its steps and verifiers need for their draws."""
+    settings = msgspec.json.encode(scenario.settings()).decode()
+    run_id = f"{digest(settings.encode()).hex()[:16]}-{seed}-{trial}"
+    return Task("simulated", {"scenario": settings, "seed": str(seed), "trial": trial}, id=run_id)
+
+
+@lru_cache(maxsize=64)
+def pipeline_of(steps: int) -> Pipeline:
+    """Return a chain of simulated agents. Each generation costs one dollar, so that the run's log counts them."""
+    return Pipeline([Step(f"step-{number}", _act) for number in range(steps)], name=f"simulated-{steps}")
+
+
+@lru_cache(maxsize=64)
+def _model(settings: str, seed: str) -> TrialModel:
+    plain = msgspec.json.decode(settings)
+    fault = plain.pop("fault")
+    fault["error_dist"] = {ErrorType(kind): share for kind, share in fault["error_dist"].items()}
+    return TrialModel(Scenario(fault=FaultConfig(**fault), **plain), int(seed))
+
+
+def _model_of(inputs: Mapping[str, Any]) -> tuple[TrialModel, int]:
+    return _model(inputs["scenario"], inputs["seed"]), int(inputs["trial"])
+
+
+def _step_of(name: str) -> int:
+    return int(name.rpartition("-")[2])
+
+
+async def _act(ctx: StepContext) -> str:
+    model, trial = _model_of(ctx.task.inputs)
+    step = _step_of(ctx.step_name)
+    made_at, source = model.made_at(trial, step, ctx.attempt), model.source_of(step)
+    is_spoilt = source is not None and TRUTH[ctx.outputs[f"step-{source}"]] is Kind.FLAWED
+    ctx.spend(usd=1.0)
+    return OUTPUT_TEXTS[model.output(trial, step, made_at, is_spoilt)][made_at]
+
+
+class SimulatedPanel(Verifier):
+    """The panel of a scenario. A verdict costs one token for each member that was asked, and a false alarm is GOAL_DRIFT."""
+
+    name = "simulated-panel"
+
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        model, trial = _model_of(request.task.inputs)
+        step, kind = _step_of(request.step.name), TRUTH[request.output]
+        place, source = model.place(trial, step, request.attempt), model.source_of(step)
+        if request.is_suspect:
+            return self._verdict(ErrorType.CONTRADICTION if model.falls(place, kind is not Kind.RIGHT) else None, 1)
+        is_rejected, asked = model.verdict(place, kind is Kind.WRONG)
+        if not is_rejected:
+            return self._verdict(None, asked)
+        verdict = self._verdict(model.error_class(place) if kind is Kind.WRONG else ErrorType.GOAL_DRIFT, asked)
+        if source is not None and model.blames(place, TRUTH[request.history[source][1]] is Kind.FLAWED):
+            return replace(verdict, blame=f"step-{source}")
+        return verdict
+
+    def _verdict(self, error: ErrorType | None, asked: int) -> VerificationResult:
+        if error is None:
+            return VerificationResult.ok(verifier=self.name, cost=Cost(asked))
+        return VerificationResult.fail(error, verifier=self.name, cost=Cost(asked))
