@@ -12,6 +12,7 @@ from agentraft_ray.extras import require_extra
 
 PROGRAMS = {
     "faults": "What does the layer buy where agents and verifiers err? (default)",
+    "detection": "What does it cost to test a fault in a recorded run?",
     "concurrency": "How many steps can be in progress at the same time?",
     "commands": "How soon does an approval or a cancellation take effect?",
     "million": "Does a run of a million dependent steps end without an error?",
@@ -26,6 +27,7 @@ PROGRAMS = {
 
 _EXTRAS = {
     "faults": ("bench",),
+    "detection": ("cluster", "grounding"),
     "chaos": ("cluster",),
     "idle": ("bench", "cluster"),
     "rate-limits": ("cluster", "openai"),

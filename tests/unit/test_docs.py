@@ -43,6 +43,7 @@ RUN = [
             "http-api",
             "values",
             "testing",
+            "evaluation",
         )
     ),
 ]
