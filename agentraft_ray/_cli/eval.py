@@ -23,6 +23,7 @@ from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
+    from agentraft_ray.batch import BatchStatus
     from agentraft_ray.client._coordinator import Coordinator
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.evaluation import EvaluationReport, Fault
@@ -54,7 +55,7 @@ _PROGRESS_S = 2.0
 @click.option("--stubs", metavar="MODULE:DICT", help="The results of effects by name, or functions of their arguments.")
 @click.option("--answer", metavar="TEXT", help="The answer to each question that the clean run has not answered.")
 @click.option("--yes", "-y", is_flag=True, help="Let undeclared tools, and I/O that bypasses the context, run again without asking.")
-@click.option("--budget", multiple=True, metavar="NAME=N", help="A limit on the whole evaluation: tokens, usd or seconds.")
+@click.option("--budget", multiple=True, metavar="NAME=N", help="A limit on the whole evaluation: tokens or usd.")
 @click.option("--name", help="The name under which results are stored. The same name resumes the evaluation (default: a new one).")
 @click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as for `run`).")
 @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
@@ -233,10 +234,10 @@ class _Progress:
         self._printer = printer
         self._shown_at = time.monotonic()
 
-    def __call__(self, finished: int, planned: int) -> None:
+    def __call__(self, status: BatchStatus) -> None:
         if time.monotonic() - self._shown_at >= _PROGRESS_S:
             self._shown_at = time.monotonic()
-            self._printer.note(f"{finished:,} of {planned:,} jobs")
+            self._printer.note(f"{status.done:,} jobs done, {status.cost.tokens:,} tokens, ${status.cost.usd_at_least:,.4f}")
 
 
 def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, Any]) -> int:

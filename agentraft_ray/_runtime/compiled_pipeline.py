@@ -17,6 +17,7 @@ from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, S
 from agentraft_ray._providers.limited_calls import LimitScope
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.import_paths import import_object
+from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
@@ -363,7 +364,7 @@ class HostedPipeline:
         self.plan = compiled.plan
         self.fingerprint = compiled.plan.fingerprint
         self.identity = compiled.identity
-        self.counter = counter_of(compiled.plan)
+        self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None  # trials are not real runs
         self.steps = compiled.pipeline.steps
         self.width = compiled.plan.width
         self.block = [

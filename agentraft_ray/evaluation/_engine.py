@@ -1,20 +1,19 @@
-"""`evaluate`: plans the jobs of an evaluation, keeps them within its budget, and collects their records."""
+"""`evaluate`: plans the jobs of an evaluation, runs them as a batch, and collects their records."""
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import itertools
 import re
 import time
 import uuid
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 import msgspec
 
@@ -24,11 +23,13 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.definitions import step_modules
 from agentraft_ray._runtime.import_paths import import_object, path_of
 from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray.batch._batch import AsyncBatch
+from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.config import AgentRaftConfig
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, BatchNotFound, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._faults import Fault
 from agentraft_ray.evaluation._injection import Safety
 from agentraft_ray.evaluation._jobs import MAX_JOB_BYTES, CleanJob, Experiment, JobResult, JobStep, TrialJob
@@ -38,21 +39,20 @@ from agentraft_ray.evaluation._report import EvaluationReport
 from agentraft_ray.evaluation._sandbox import Answer, NoVerifier, check_placement
 from agentraft_ray.evaluation._scoring import Scorer, scorer_parameters
 from agentraft_ray.evaluation._tools import known_tools
-from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price
 from agentraft_ray.pipeline import Pipeline, Step, Task
-from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
 
-T = TypeVar("T")
+Job = CleanJob | TrialJob
 
 Confirm = Callable[[Sequence[str]], bool]
 """Takes the names of undeclared tools, and returns whether they may run."""
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,64}")
+_NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
 _TRIALS_PER_JOB = 8
 _FREE_TRIALS_PER_JOB = 2_000  # where verifiers of fixed rules do all the work
 _OTHER_TASKS = 3  # whose values a fault can use
@@ -102,7 +102,7 @@ async def evaluate(
     encryption_key: bytes | str | None = None,
     cluster: ClusterPort | None = None,
     max_concurrency: int = 16,
-    on_progress: Callable[[int, int], None] | None = None,
+    on_progress: Callable[[BatchStatus], None] | None = None,
     **policy: Unpack[PipelineOptions],
 ) -> EvaluationReport:
     """Inject faults into a pipeline, and report how each of them ends.
@@ -139,7 +139,7 @@ async def evaluate(
             keywords. A tool that is named here never runs either.
         answer: A function that answers the text of a question, or returns None. The answers of
             the clean run are repeated without it.
-        budget: The limit on the tokens, dollars and seconds of the whole evaluation. A job
+        budget: The limit on the tokens and dollars of the whole evaluation. A job
             that has started, at most eight faults, is finished.
         run_budget: The budget of each run, which `wrap` calls `budget`.
         name: The name under which results are stored. An evaluation with the same name and
@@ -148,7 +148,7 @@ async def evaluate(
         encryption_key: The key of that store; see `wrap`.
         cluster: A cluster on which to run the jobs.
         max_concurrency: The maximum number of concurrent jobs.
-        on_progress: Receives the numbers of finished and planned jobs.
+        on_progress: Receives the status of the batch of jobs twice a second.
         **policy: The verifier and the other settings of the pipeline, as for `wrap`.
 
     Returns:
@@ -227,7 +227,7 @@ class Campaign:
     budget: Budget | None = None
     trial: str = ""
     max_concurrency: int = 16
-    on_progress: Callable[[int, int], None] | None = field(default=None, repr=False)
+    on_progress: Callable[[BatchStatus], None] | None = field(default=None, repr=False)
 
 
 async def run_campaign(experiment: Experiment, campaign: Campaign, deploy: Callable[..., Coordinator], source: Client | None) -> Evaluation:
@@ -255,22 +255,22 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
         if not isinstance(value, int) or not least <= value < 2**62:
             raise InvalidConfig(f"{option} must be an integer of at least {least}, got {value!r}.")
     if not _NAME.fullmatch(campaign.name):
-        raise InvalidConfig(f"name must be 1 to 64 letters, digits, dots, underscores or hyphens, got {campaign.name!r}.")
+        raise InvalidConfig(f"name must be 1 to 48 letters, digits, underscores or hyphens, got {campaign.name!r}.")
     if unknown := sorted(step for step in experiment.steps or () if compiled.plan.index_of(step) is None):
         raise InvalidConfig(f"steps must be steps of pipeline {compiled.pipeline.name!r}, got {unknown}.")
-    if campaign.budget is not None and campaign.budget.attempts is not None:
-        raise InvalidConfig("the budget of an evaluation must limit tokens, usd or seconds, got attempts.")
+    if campaign.budget is not None and (campaign.budget.attempts is not None or campaign.budget.seconds is not None):
+        raise InvalidConfig("the budget of an evaluation must limit tokens or usd, got attempts or seconds.")
     if experiment.unprotected and experiment.scorer is None:
         raise InvalidConfig("unprotected runs must have a scorer that decides which of them are right, got none.")
     scorer_parameters(experiment.scorer)
 
 
 class _Jobs:
-    """Runs jobs within the budget, and has the tools that they need confirmed.
+    """Runs jobs as the rows of one batch, and has the tools that they need confirmed.
 
     Attributes:
         tools: The undeclared tools that have run.
-        incomplete: Why a job was not started, or "".
+        incomplete: Why the batch has paused, or "".
     """
 
     def __init__(
@@ -288,13 +288,9 @@ class _Jobs:
         self._deploy = deploy
         self._coordinators = coordinators
         self._pipeline_name = f"evaluation of {compiled.pipeline.name}"
+        self._batch_name = f"eval-{campaign.name}-{_identity_of(experiment, compiled).hex()[:8]}"
         self._declared = experiment.safety.allowed or frozenset()
         self._allowed = None if campaign.confirm is True else self._declared
-        self._identity = _identity_of(experiment, compiled)
-        self._began = time.monotonic()
-        self._spent = self._largest = FREE
-        self._running = self._finished = self._planned = 0
-        self._has_ended = asyncio.Condition()
         self.coordinator = self._new_coordinator()
 
     def _new_coordinator(self) -> Coordinator:
@@ -305,6 +301,10 @@ class _Jobs:
         coordinator = self._deploy(Pipeline([step], self._pipeline_name), **options)
         self._coordinators.push_async_callback(coordinator.close)
         return coordinator
+
+    def _batch(self, rows: Iterable[Task] | None = None) -> AsyncBatch:
+        budget, max_concurrency = self._campaign.budget or Budget(), self._campaign.max_concurrency
+        return self.coordinator.batch(rows, name=self._batch_name, budget=budget, max_concurrency=max_concurrency).aio
 
     def confirm(self, tools: Iterable[str], *, is_first: bool = False) -> None:
         """Allow tools to run, or raise InvalidConfig unless the user confirms them."""
@@ -321,100 +321,58 @@ class _Jobs:
                 "again for every fault, as does I/O that bypasses the step's context. List the safe ones in read_only= (--read-only), "
                 "make the others effects, or pass confirm=True (--yes)."
             )
-        self._allowed = self._allowed.union(new)
-        self.coordinator = self._new_coordinator()
+        if new:
+            self._allowed = self._allowed.union(new)
+            self.coordinator = self._new_coordinator()
 
-    async def run_all(self, jobs: Sequence[Callable[[], CleanJob | TrialJob]]) -> list[JobResult | None]:
-        """Run jobs in order, and return their results. The result of a job that the budget did not allow is None."""
+    async def retry_failed(self) -> None:
+        """Run the jobs again that failed before the evaluation was resumed."""
+        with suppress(BatchNotFound):
+            if (await self._batch().status()).failed:
+                await self._batch().retry()
+
+    async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
+        """Return the result of each job, or None if the batch paused before it. A job that needed a confirmation continues as a new row."""
         results: list[JobResult | None] = [None] * len(jobs)
-        pending = iter(enumerate(jobs))
-        self._planned += len(jobs)
-
-        async def work(count: int | None) -> None:
-            for index, job in itertools.islice(pending, count):
-                if not await self._admit():
-                    return
-                results[index] = await self._run(job())
-
-        if self._campaign.budget is not None or (self._allowed is not None and not self._finished):
-            await work(1)  # one job shows what the others cost and which tools they need
-        await _all(work(None) for _ in range(min(len(jobs), self._campaign.max_concurrency)))
+        pending = dict(enumerate(jobs))
+        for number in itertools.count():
+            if not pending or self.incomplete:
+                break
+            found = await self._run_rows(pending, number)
+            for index, result in found.items():
+                result.trials[:0] = getattr(results[index], "trials", ())
+                results[index] = result
+                self.tools |= result.tools - self._declared
+            self.confirm(name for result in found.values() for name in result.undeclared)
+            pending = {index: _continued(pending[index], result) for index, result in found.items() if result.undeclared}
         return results
 
-    async def _admit(self) -> bool:
-        """Wait until the budget covers the running jobs, each at the highest cost so far. Return False if it is used up."""
-        async with self._has_ended:
-            while self._running and self._exceeded(self._running):
-                await self._has_ended.wait()
-            if reason := self._exceeded(0):
-                self.incomplete = f"{reason} Run it again with the name {self._campaign.name!r} and a higher budget to continue."
-                return False
-            self._running += 1
-            return True
+    async def _run_rows(self, jobs: Mapping[int, Job], number: int) -> dict[int, JobResult]:
+        indexes: dict[str | None, int] = {}
 
-    def _exceeded(self, running: int) -> str:
-        budget, spent, largest = self._campaign.budget, self._spent, self._largest
-        if budget is None:
-            return ""
-        if budget.usd is not None and spent.usd is None:
-            return "The budget in dollars cannot be kept, because the price of a model is unknown. Pass prices=."
-        used = {
-            "tokens": spent.tokens + running * largest.tokens,
-            "usd": spent.usd_at_least + running * largest.usd_at_least,
-            "seconds": time.monotonic() - self._began,
-        }
-        reached = (name for name, value in used.items() if getattr(budget, name) is not None and value >= getattr(budget, name))
-        return next((f"The evaluation has used its budget ({name}={getattr(budget, name):g})." for name in reached), "")
+        def rows() -> Iterator[Task]:
+            for index, job in jobs.items():
+                data = msgspec.msgpack.encode(job)
+                key = uuid.uuid4().hex if isinstance(job, TrialJob) and job.only else digest_of_parts(data).hex()[:24]
+                indexes[row_id := f"{key}-{number}"] = index
+                yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
 
-    async def _run(self, job: CleanJob | TrialJob) -> JobResult:
-        trials: list[Trial] = []
-        try:
-            for number in itertools.count():
-                result = await self._execute(job, number)
-                trials += result.trials
-                self.tools |= result.tools - self._declared
-                if not result.undeclared:
-                    break
-                self.confirm(result.undeclared)
-                job = msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
-        finally:
-            async with self._has_ended:
-                self._running -= 1
-                self._has_ended.notify_all()
-        self._finished += 1
-        if self._campaign.on_progress is not None:
-            self._campaign.on_progress(self._finished, self._planned)
-        result.trials = trials
-        return result
-
-    async def _execute(self, job: CleanJob | TrialJob, number: int) -> JobResult:
-        data, coordinator = msgspec.msgpack.encode(job), self.coordinator
-        is_repeated = isinstance(job, TrialJob) and job.only
-        key = uuid.uuid4().hex if is_repeated else digest_of_parts(self._identity, data).hex()[:24]
-        task = Task(f"Evaluate task {job.task_id}", {"job": data}, f"eval-{self._campaign.name}-{key}-{number}")
-        began, result = time.time(), await coordinator.run(task)
-        if (
-            result.status in ("failed", "cancelled")
-            and (await coordinator.connection.call(coordinator.client.logs.admitted(task.id))).at < began
-        ):
-            result = await coordinator.retry(task.id)  # it failed before the evaluation was resumed
-        if not result.success:
-            step = result.failed_step
-            raise AgentRaftError(f"the evaluation of task {job.task_id!r} failed: {step.error if step else result.error}", run_id=task.id)
-        self._spent += result.cost
-        self._largest = Cost(max(self._largest.tokens, result.cost.tokens), max(self._largest.usd_at_least, result.cost.usd_at_least))
-        return msgspec.msgpack.decode(result.output, type=JobResult)
+        batch = self._batch(rows())
+        status = await batch.run(progress=self._campaign.on_progress)
+        found = {}
+        for row in await batch.rows(refresh=False):
+            if row.id in indexes and row.status == "failed":
+                raise AgentRaftError(f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {row.reason}", run_id=row.run_id)
+            if row.id in indexes and row.status == "succeeded":
+                found[indexes[row.id]] = msgspec.msgpack.decode(row.output, type=JobResult)
+        if len(found) < len(jobs):
+            reason = status.reason or f"{len(jobs) - len(found)} jobs were cancelled or are waiting."
+            self.incomplete = f"{reason} To continue, repeat the evaluation with the name {self._campaign.name!r}."
+        return found
 
 
-async def _all(work: Iterable[Awaitable[None]]) -> None:
-    """Await coroutines concurrently. The first exception cancels the others."""
-    tasks = [asyncio.ensure_future(one) for one in work]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+def _continued(job: Job, result: JobResult) -> Job:
+    return msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
 
 
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
@@ -443,7 +401,9 @@ class _Driver:
             planned = _around(planned, campaign.trial)
         calls_tools = experiment.mode == "full" or campaign.tasks or experiment.unprotected
         self._jobs.confirm(known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (), is_first=True)
-        assessed = await self._jobs.run_all([partial(_itself, job) for job in planned])
+        await self._jobs.retry_failed()
+        assessed = await self._jobs.run_all(planned[:1])  # it shows early which tools are needed, and whether the scorer works
+        assessed += await self._jobs.run_all(planned[1:])
         results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
         trials = sorted((trial for result in results if result is not None for trial in result.trials), key=lambda trial: trial.id)
         clean_runs = [*self._unusable, *(one.clean for one in assessed if one is not None and one.clean is not None)]
@@ -485,7 +445,7 @@ class _Driver:
                 self._recorded_tools |= recording.tools
         return jobs
 
-    def _trial_jobs(self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]) -> list[Callable[[], TrialJob]]:
+    def _trial_jobs(self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]) -> list[TrialJob]:
         """Return the jobs of all tasks in turn, so that a budget that ends early has reached each task."""
         only, size, tasks = self._campaign.trial, self._job_size(), []
         for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
@@ -496,7 +456,7 @@ class _Driver:
             runs = [planned[one].run_id for one in window if planned[one].task is None]
             make = partial(TrialJob, job.task_id, clean.recording, clean.stability, others, runs)
             starts = range(0, clean.candidates, clean.candidates if only else size)
-            tasks.append([partial(make, start, min(start + starts.step, clean.candidates), only) for start in starts])
+            tasks.append([make(start, min(start + starts.step, clean.candidates), only) for start in starts])
         return [job for turn in itertools.zip_longest(*tasks) for job in turn if job is not None]
 
     def _job_size(self) -> int:
@@ -516,10 +476,6 @@ class _Driver:
             yield "Approvals that the clean run needed were granted without review, so faults that a reviewer would notice count as silent."
         if self._jobs.tools:
             yield f"These tools are declared neither as effects nor as read-only, and have run: {', '.join(sorted(self._jobs.tools))}."
-
-
-def _itself(value: T) -> T:
-    return value
 
 
 def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:

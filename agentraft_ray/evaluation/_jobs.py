@@ -1,6 +1,6 @@
 """The work of an evaluation, divided into jobs: one clean run, or a few of its trials.
 
-A job is the only step of a run of its own, so it executes in this process or on a worker, and its result is durable.
+A job is a row of a batch, so it executes in this process or on a worker, and its result is durable.
 """
 
 from __future__ import annotations

@@ -31,5 +31,10 @@ pipeline = Pipeline([Step(f"review-{number}", _act) for number in range(STEPS)],
 
 def task_of(number: int) -> Task:
     """Return a task with its own order."""
-    order = {"id": f"A-{1_000 + number}", "customer": "Maria Keller", "total": f"{100 + number}.50", "date": f"2026-03-{1 + number % 28:02}"}
+    order = {
+        "id": f"A-{1_000 + number}",
+        "customer": "Maria Keller",
+        "total": f"{100 + number}.50",
+        "date": f"2026-03-{1 + number % 28:02}",
+    }
     return Task("Review the order", order, f"order-{number}")

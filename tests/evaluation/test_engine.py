@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import threading
 from collections import Counter
@@ -31,6 +30,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import NOT_APPLICABLE, EvaluationReport, Fault, Trial, evaluate
+from agentraft_ray.telemetry.metrics import collect, stop_collecting
 from agentraft_ray.verifier import CallableVerifier, MockVerifier
 
 
@@ -314,6 +314,16 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
     assert trial.verified.outcome == "silent"
 
 
+async def test_trials_are_not_counted_as_runs_of_the_pipeline() -> None:
+    meter = collect()
+    try:
+        await Shop().evaluate(faults=[OUTPUT])
+    finally:
+        stop_collecting()
+    assert 'pipeline="evaluation of shop"' in meter.text()
+    assert 'pipeline="shop"' not in meter.text()
+
+
 # --- stored runs ------------------------------------------------------------------------------------------------------------------
 
 
@@ -375,8 +385,8 @@ async def test_seed_decides_the_faults_and_one_trial_can_be_repeated() -> None:
 async def test_budget_stops_and_the_same_name_resumes() -> None:
     shop, store = Shop(checks_reply=True), InMemoryCheckpointStore()
     options = {"faults": [OUTPUT], "steps": ["reply"], "repeats": 24, "controls": 0, "name": "nightly", "store": store}
-    part = (await shop.evaluate(budget=Budget(tokens=200), **options)).evaluation
-    assert (len(part.trials), "tokens=200" in part.incomplete) == (16, True)
+    part = (await shop.evaluate(budget=Budget(tokens=300), **options)).evaluation
+    assert (len(part.trials), "of 300 tokens" in part.incomplete) == (16, True)
     whole = (await shop.evaluate(**options)).evaluation
     assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 25)
 

@@ -84,7 +84,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "__init__": _TOP | {"api", "client", "coordinator"},
     "testing": _TOP | {"api", "coordinator", "__init__", "agents"},
     "agents": _TOP,
-    "evaluation": _TOP | {"api", "coordinator", "__init__", "client"},
+    "evaluation": _TOP | {"api", "coordinator", "__init__", "client", "batch"},
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},

@@ -1,0 +1,40 @@
+"""An evaluation whose jobs run on the workers of a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray import Pipeline, RulesVerifier, StepContext, Task
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.evaluation import Fault, evaluate
+
+pytestmark = pytest.mark.ray
+
+
+def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path: Path) -> None:
+    refunds, driver = tmp_path / "refunds", os.getpid()
+
+    def refund(amount: int) -> None:
+        with refunds.open("a") as file:
+            file.write(f"{amount};")
+
+    async def decide(ctx: StepContext) -> int:
+        assert os.getpid() != driver
+        return await ctx.call(lambda: 10, name="lookup")
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.once("refund", refund, ctx.outputs["decide"])
+        return "Paid."
+
+    pipeline, asked = Pipeline([decide, pay], "evaluated"), list[str]()
+    [stored] = cluster.map(pipeline, [Task("Refund")], verifier=RulesVerifier())
+    faults = [Fault("wrong", lambda value, _: value + 1 if value == 10 else "")]
+    options = {"faults": faults, "verifier": RulesVerifier(), "confirm": lambda tools: asked.extend(tools) is None}
+    report = asyncio.run(evaluate(pipeline, [Task("Refund")], runs=[stored.run_id], cluster=cluster, **options))
+    outcomes = sorted((trial.step, trial.verified.outcome) for trial in report.evaluation.trials)
+    assert outcomes == [("decide", "silent")] * 2 + [("pay", "recovered")] * 2
+    assert (refunds.read_text(), asked) == ("10;", ["lookup"])
