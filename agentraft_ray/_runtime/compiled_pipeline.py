@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 from agentraft_ray._identity import digest_of_parts, is_batch_run
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec, fingerprint_of, plan_of
-from agentraft_ray._providers.limited_calls import LimitScope
+from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray._runtime.journal.interception import current_interceptor
@@ -116,6 +116,8 @@ class CompiledPipeline:
 
     def limit_scope(self, run_id: str, permits: Permits) -> LimitScope | None:
         """Return the value of `current_limits` for the steps and verifiers of a run."""
+        if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
+            return LimitScope(self.rate_limits, job.permits, job.is_batch)  # a trial on a worker shares the cluster's limits
         is_batch = is_batch_run(run_id)
         return LimitScope(self.rate_limits, permits, is_batch) if is_batch or self.rate_limits else None
 

@@ -26,6 +26,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._runtime.child_runs import ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.judging import RunningVerdict, judge
 from agentraft_ray._runtime.local_breakers import LocalBreakers
 from agentraft_ray._runtime.managed_run import ManagedRun
@@ -53,7 +54,7 @@ class LocalPipeline(HostedPipeline):
         self.runner = runner
         self.children = children
         self.standings = breakers.standings
-        if names := list(compiled.rate_limits):
+        if (names := list(compiled.rate_limits)) and current_interceptor.get() is None:
             self.on_first_success = lambda: warn_unused(compiled.pipeline.name, process_permits.unused(names))
 
 

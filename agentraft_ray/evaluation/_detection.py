@@ -7,10 +7,10 @@ import time
 from typing import Any
 
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.judging import verdict_about
 from agentraft_ray._runtime.outputs import History, PastType, task_copy
-from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray.evaluation._injection import Injection
 from agentraft_ray.evaluation._recording import Recording
 from agentraft_ray.evaluation._sandbox import SandboxRun
@@ -29,6 +29,8 @@ class Detector:
         self.plan = compiled.plan
         self._compiled = compiled
         self._clean = clean
+        job = current_limits.get()
+        self._limits = None if job is None else LimitScope(compiled.rate_limits, job.permits, job.is_batch)
         self._checked = HostedPipeline(compiled).checked
 
     def value(self, step: int) -> Any:
@@ -84,10 +86,9 @@ class Detector:
                 task, compiled.pipeline.steps[step], output, History(self, step, {}), attempt, timeout_s, calls=clean.trace(step)
             )
 
-        limits = compiled.limit_scope(clean.state.run_id, process_permits)
         try:
             async with asyncio.timeout(timeout_s):
-                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False, limits=limits)
+                verdict = await verdict_about(compiled, step, request, "", self._checked, is_suspect=False, limits=self._limits)
         except TimeoutError:
             return VerificationResult.fault(f"there was no verdict within {timeout_s:g} s", verifier=compiled.verifier_of(step).name)
         assert verdict is not None

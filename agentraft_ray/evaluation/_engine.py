@@ -40,7 +40,7 @@ from agentraft_ray.evaluation._sandbox import Answer, NoVerifier, check_placemen
 from agentraft_ray.evaluation._scoring import Scorer, scorer_parameters
 from agentraft_ray.evaluation._tools import known_tools
 from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode
-from agentraft_ray.limits import Budget, Limits, OnUndecided, Price
+from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
@@ -68,6 +68,7 @@ class PipelineOptions(TypedDict, total=False):
     config: AgentRaftConfig | None
     outage_timeout_s: float
     prices: Mapping[str, Price] | None
+    rate_limits: Mapping[str, RateLimit] | None
     max_rollback_depth: int
     rollback_on_exhaustion: bool
     on_undecided: OnUndecided | None

@@ -129,7 +129,7 @@ def _engine(options: argparse.Namespace) -> Iterator[Engine]:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks [faults]",
-        description="What the layer buys where agents and verifiers err at known rates. Every trial is a run on the engine of `agentraft eval`; "
+        description="What the layer buys where agents and verifiers err at known rates. Every trial is a run on the evaluation engine; "
         "every figure is printed beside what a formula says, and a disagreement ends the program with exit code 1. "
         "Real agents in place of simulated ones: python -m benchmarks faults agents --help",
         epilog="reports: " + ", ".join(REPORTS) + "; benchmarks/README.md explains them",

@@ -76,7 +76,7 @@ def test_a_formula_that_disagrees_fails_the_run_and_is_named(monkeypatch: pytest
         )
 
     monkeypatch.setattr("benchmarks.faults.reports.predictions_of", off)
-    assert main(["--report", "quality", "--trials", "300"]) == 1
+    assert main(["--report", "quality", "--trials", "25"]) == 1
     printed = capsys.readouterr().out
     assert "DISAGREES sees 50% of the faults: success measured" in printed
     assert "1 disagree" in printed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import threading
 from collections import Counter
@@ -288,10 +289,8 @@ async def test_tool_that_only_a_fault_reaches_waits_for_confirmation() -> None:
 
     async def act(ctx: StepContext) -> str:
         for name in tools if ctx.outputs["ten"] != 10 else ():
-            try:
+            with contextlib.suppress(Exception):
                 await ctx.call(tools[name], name=name)
-            except Exception:
-                pass
         return "done"
 
     with pytest.raises(InvalidConfig, match="got alert"):

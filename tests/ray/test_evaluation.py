@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, RulesVerifier, StepContext, Task
+from agentraft_ray._providers import limited_calls
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import Fault, evaluate
+from agentraft_ray.limits import RateLimit
 
 pytestmark = pytest.mark.ray
 
@@ -23,7 +25,9 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
             file.write(f"{amount};")
 
     async def decide(ctx: StepContext) -> int:
+        limits = limited_calls.current_limits.get()
         assert os.getpid() != driver
+        assert limits is None or "actors" in type(limits.permits).__module__  # the cluster's limiter
         return await ctx.call(lambda: 10, name="lookup")
 
     async def pay(ctx: StepContext) -> str:
@@ -33,7 +37,12 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
     pipeline, asked = Pipeline([decide, pay], "evaluated"), list[str]()
     [stored] = cluster.map(pipeline, [Task("Refund")], verifier=RulesVerifier())
     faults = [Fault("wrong", lambda value, _: value + 1 if value == 10 else "")]
-    options = {"faults": faults, "verifier": RulesVerifier(), "confirm": lambda tools: asked.extend(tools) is None}
+    options = {
+        "faults": faults,
+        "verifier": RulesVerifier(),
+        "rate_limits": {"lookup": RateLimit(requests_per_minute=600)},
+        "confirm": lambda tools: asked.extend(tools) is None,
+    }
     report = asyncio.run(evaluate(pipeline, [Task("Refund")], runs=[stored.run_id], cluster=cluster, **options))
     outcomes = sorted((trial.step, trial.verified.outcome) for trial in report.evaluation.trials)
     assert outcomes == [("decide", "silent")] * 2 + [("pay", "recovered")] * 2

@@ -169,12 +169,14 @@ class StepCall:
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec, interceptor, substitute = self.spec, self.execution.interceptor, None
+        has_run = False
         self.scope.restart()
         token = current_scope.set(self.scope)
         try:
             with self.execution.running(self.scope):
                 substitute = None if interceptor is None else await interceptor.result(self)
-                output = await self._run(fn) if substitute is None else None
+                has_run = substitute is None
+                output = await self._run(fn) if has_run else None
                 outcome = CallOutcome(self.encode(output) if substitute is None else substitute.data)
                 if spec.verify is not None and (interceptor is None or interceptor.verifies):
                     await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
@@ -188,10 +190,11 @@ class StepCall:
             self._describe(output, outcome)
         else:
             self.details = self.details and replace(self.details, view=substitute.view, error=substitute.error)
-            await self.restore(outcome._replace(state=substitute.state))
+            outcome = outcome._replace(state=substitute.state)
+            await self.restore(outcome)
         if outcome.error is None:
             self.execution.note_success(spec.public_name, is_live=True)
-        return outcome if spec.state is None else outcome._replace(state=await self._guarded(spec.state.capture))
+        return outcome if spec.state is None or not has_run else outcome._replace(state=await self._guarded(spec.state.capture))
 
     async def _run(self, fn: Callable[[], Any]) -> Any:
         spec = self.spec
