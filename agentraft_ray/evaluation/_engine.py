@@ -145,7 +145,8 @@ async def evaluate(
         run_budget: The budget of each run, which `wrap` calls `budget`.
         name: The name under which results are stored. An evaluation with the same name and
             settings resumes, even if code has changed. Defaults to a new name.
-        store: The store of those results; see `wrap`. Defaults to "memory".
+        store: The store of those results; see `wrap`. Defaults to "memory", or to the default of
+            `wrap` if `runs` must be read from it.
         encryption_key: The key of that store; see `wrap`.
         cluster: A cluster on which to run the jobs.
         max_concurrency: The maximum number of concurrent jobs.
@@ -180,9 +181,10 @@ async def evaluate(
         independent_reads=independent,
         safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {})),
     )
-    store = "memory" if store is None and cluster is None else store
+    run_ids = sorted(_names("runs", runs))
+    store = "memory" if store is None and cluster is None and (source is not None or not run_ids) else store
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
-    campaign = Campaign(list(tasks), sorted(_names("runs", runs)), name or new_name(), confirm, budget, trial, max_concurrency, on_progress)
+    campaign = Campaign(list(tasks), run_ids, name or new_name(), confirm, budget, trial, max_concurrency, on_progress)
     return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
 
 

@@ -253,12 +253,12 @@ class _Work:
             if injection is None:
                 continue
             if experiment.mode == "detect":
-                runs = await self._detect(clean, detector, injection), None
+                verified, unverified = await self._detect(clean, detector, injection), None
             else:
                 verified = await self._run(clean, judge, job, injection, verifies=True)
-                runs = verified, verified and await self._run(clean, judge, job, injection, verifies=False)
-            if runs[0] is not None:
-                self.result.trials.append(self._trial(trial_id, job, candidates[index], injection, runs[0], runs[1]))
+                unverified = verified and await self._run(clean, judge, job, injection, verifies=False)
+            if verified is not None:
+                self.result.trials.append(self._trial(trial_id, job, candidates[index], injection, verified, unverified))
             if not index % _TRIALS_BETWEEN_YIELDS:  # verifiers of fixed rules never wait
                 await asyncio.sleep(0)
 

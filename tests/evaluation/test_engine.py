@@ -269,6 +269,13 @@ async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
     assert [trial.verified.outcome for trial in trials] == ["silent"] * 3
 
 
+async def test_effects_never_run_in_a_coordinator_that_a_step_creates() -> None:
+    ran: list[int] = []
+    inner = Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")])
+    await trials_of([lambda ctx: wrap(inner, store="memory", verifier=MockVerifier()).run_sync(Task("Send")).output], [])
+    assert ran == []
+
+
 async def test_wrong_effect_of_a_child_run_is_silent() -> None:
     child = Pipeline([Step("send", lambda ctx: ctx.once("send", str, ctx.task.inputs["amount"]) and "sent")], "child")
     steps = [ten, Step("act", lambda ctx: ctx.run(child, Task("Send", {"amount": ctx.outputs["ten"]}))), Step("end", ten)]
