@@ -11,14 +11,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._runtime.journal.call import CallOutcome, CallSpec, StepCall
-from agentraft_ray._runtime.journal.effects import EffectCall, EffectSpec
-from agentraft_ray._runtime.journal.interception import InjectedError, Substitute
+from agentraft_ray._runtime.journal.call import CallOutcome
+from agentraft_ray._runtime.journal.interception import ChangedArguments, InjectedError, InterceptedCall, Substitute
 from agentraft_ray._runtime.journal.recording import encode_view
 from agentraft_ray._runtime.journal.scopes import Scope
-from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS, digest_of_arguments
 from agentraft_ray._runtime.outputs import OutputType, PastType
 from agentraft_ray._runtime.traces import traced_call
 from agentraft_ray._values.instances import json_value
@@ -142,26 +139,23 @@ class TrialInterceptor:
             ctx.add_cost(self.skipped_cost)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
-    def effect(self, ctx: StepContext, scope: Scope, spec: CallSpec, effect: EffectSpec) -> tuple[CallSpec, EffectSpec]:
-        """See `Interceptor.effect`."""
+    def arguments(self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]) -> ChangedArguments | None:
+        """See `Interceptor.arguments`."""
         injection = self._due(ctx, scope)
-        if injection is None or injection.disruption is not None or spec.trace is None:
-            return spec, effect
+        if injection is None or injection.disruption is not None:
+            return None
         changed = {name: value for name, value in injection.after.items() if value != injection.before[name]}
-        action = effect.action
         try:
-            received = {} if action is None else {name: _like(action.arguments.get(name), value) for name, value in changed.items()}
+            received = {name: _like(checked.get(name), value) for name, value in changed.items()}
         except OutputMismatch:  # the framework would have rejected these arguments before the guard saw them
             self.is_applicable, self._is_stopped = False, True
-            return spec, effect
+            return None
         self.is_injected = True
-        arguments = {**spec.trace.arguments(), **changed}
-        trace, digest = dataclasses.replace(spec.trace, arguments=lambda: arguments), digest_of_arguments(injection.after, spec.name)
-        action = action and dataclasses.replace(action, arguments={**action.arguments, **received})
-        spec = dataclasses.replace(spec, name=f"{trace.name} (changed)"[:MAX_NAME_CHARS], arguments=digest, trace=trace)
-        return spec, dataclasses.replace(effect, id=digest_of_parts(effect.id, digest)[:16], action=action)
+        return ChangedArguments(changed, received)
 
-    async def check(self, call: StepCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]) -> list[RuleVerdict]:
+    async def check(
+        self, call: InterceptedCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+    ) -> list[RuleVerdict]:
         """See `Interceptor.check`."""
         if not self.verifies:
             return [RuleVerdict(rule, "pass") for rule in rules]
@@ -171,12 +165,12 @@ class TrialInterceptor:
             await self._stop(call)
         return verdicts
 
-    async def result(self, call: StepCall) -> Substitute | None:
+    async def result(self, call: InterceptedCall) -> Substitute | None:
         """See `Interceptor.result`."""
-        trace, is_effect = call.spec.trace, isinstance(call, EffectCall)
+        trace, is_effect = call.spec.trace, call.is_effect
         if self._is_stopped or (self._stops_at_guard and trace is not None and not call.scope.is_in_guard):
             await self._stop(call)
-        injection = self._due(call.execution.host.ctx, call.scope)
+        injection = self._due(call.ctx, call.scope)
         if injection is not None and injection.disruption is not None:
             self._refusals += 1
             self.is_injected = injection.disruption != "outage" or self._refusals >= _OUTAGE_TRIES
@@ -213,13 +207,12 @@ class TrialInterceptor:
         call = None if self.injection is None or self.is_injected else self.injection.site.call
         return self.injection if call is not None and call.path == scope.path and self._is_at_step(ctx) else None
 
-    async def _stop(self, call: StepCall) -> NoReturn:
+    async def _stop(self, call: InterceptedCall) -> NoReturn:
         """Fail the run from outside, so that step code cannot catch the error."""
         self._is_stopped = True
-        await call.bridge.on_host(call.execution.abort_with(NonRetryableError("the evaluation has ended this run")))
-        raise AssertionError("the attempt has ended")
+        await call.abort(NonRetryableError("the evaluation has ended this run"))
 
-    async def _changed_result(self, call: StepCall, injection: Injection) -> Substitute:
+    async def _changed_result(self, call: InterceptedCall, injection: Injection) -> Substitute:
         record, output_type = injection.site.call, call.spec.output_type
         assert record is not None
         assert record.details is not None
@@ -239,7 +232,7 @@ class TrialInterceptor:
         self._charge(call, record)
         return Substitute(changed, view, state=record.state)
 
-    def _charge(self, call: StepCall, record: CallRecorded) -> None:
+    def _charge(self, call: InterceptedCall, record: CallRecorded) -> None:
         assert record.details is not None
         cost = record.details.cost
         self.replayed += Cost(cost.tokens, cost.usd, record.seconds, cost.known_usd)
@@ -247,7 +240,7 @@ class TrialInterceptor:
         if record.is_generated:
             call.scope.mark_generated()
 
-    def _receipt(self, call: StepCall) -> Substitute | None:
+    def _receipt(self, call: InterceptedCall) -> Substitute | None:
         """Return the outcome that the clean run recorded for an effect with the same arguments, or None."""
         if self.clean is None or call.details is None:
             return None
@@ -262,7 +255,7 @@ class TrialInterceptor:
                 return Substitute(outcome.data, record.details.view, record.details.error, record.state)
         return None
 
-    async def _stub(self, call: StepCall) -> Substitute:
+    async def _stub(self, call: InterceptedCall) -> Substitute:
         trace, output_type = call.spec.trace, call.spec.output_type
         if trace is None or trace.name not in self._safety.stubs:
             return Substitute(call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation)))

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
@@ -108,6 +108,8 @@ class StepCall:
             by their own path. An enclosing function that runs again after an outage receives them again.
     """
 
+    is_effect = False
+
     def __init__(
         self, execution: Execution, bridge: Bridge, scope: Scope, spec: CallSpec, finished: dict[Scope, dict[bytes, CallOutcome]]
     ) -> None:
@@ -120,6 +122,11 @@ class StepCall:
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._began = time.perf_counter()
+
+    @property
+    def ctx(self) -> StepContext:
+        """The context of the step."""
+        return self.execution.host.ctx
 
     async def result(self) -> Any:
         """Return the result of the call, from the journal if it is there. Raises CallFailed."""
@@ -256,6 +263,11 @@ class StepCall:
         if state is not None and snapshot is not None:
             await self._guarded(lambda: state.restore(snapshot))
 
+    async def abort(self, error: Exception) -> NoReturn:
+        """End the attempt with `error` from outside, so that step code cannot catch it."""
+        await self.bridge.on_host(self.execution.abort_with(error))
+        raise AssertionError("the attempt has ended")
+
     def _describe(self, output: Any, outcome: CallOutcome) -> None:
         """Add the view of the function's result, or the text of its error, to `details`."""
         trace = self.spec.trace
@@ -308,7 +320,7 @@ class StepCall:
         try:
             return action()
         except Exception as error:  # noqa: BLE001 - the error ends the attempt
-            return await self.bridge.on_host(self.execution.abort_with(error))
+            return await self.abort(error)
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
         if outcome.error is None:

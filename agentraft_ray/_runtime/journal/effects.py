@@ -190,6 +190,7 @@ class EffectCall(_RunOnce):
     """An effect. Once started, it runs to its end and is recorded, even if its caller is cancelled or its attempt ends."""
 
     kind = "effect"
+    is_effect = True
     _is_delivering = False
 
     async def produce(self) -> CallOutcome:

@@ -7,19 +7,20 @@ and retries are unchanged. Ordinary runs have no interceptor.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
-if TYPE_CHECKING:
-    from agentraft_ray._protocol.records import Payload
-    from agentraft_ray._runtime.journal.call import CallSpec, StepCall
-    from agentraft_ray._runtime.journal.effects import EffectSpec
-    from agentraft_ray._runtime.journal.scopes import Scope
-    from agentraft_ray.guard import RuleVerdict
-    from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray._protocol.records import CallDetails, Payload
+from agentraft_ray._runtime.journal.bridges import Bridge
+from agentraft_ray._runtime.journal.recording import TraceSpec
+from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._runtime.outputs import OutputType
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray.taxonomy import Cost
 
-__all__ = ["InjectedError", "Interceptor", "Substitute", "current_interceptor"]
+__all__ = ["ChangedArguments", "InjectedError", "InterceptedCall", "Interceptor", "Substitute", "current_interceptor"]
 
 
 class InjectedError(Exception):
@@ -42,6 +43,45 @@ class Substitute(NamedTuple):
     state: bytes | None = None
 
 
+class ChangedArguments(NamedTuple):
+    """The arguments of an effect to replace: as the step or model gave them, and as its guard receives them."""
+
+    given: Mapping[str, Any]
+    received: Mapping[str, Any]
+
+
+class _InterceptedSpec(Protocol):
+    @property
+    def arguments(self) -> bytes: ...
+
+    @property
+    def output_type(self) -> OutputType | None: ...
+
+    @property
+    def trace(self) -> TraceSpec | None: ...
+
+
+class InterceptedCall(Protocol):
+    """The members of `StepCall` that an interceptor may use."""
+
+    bridge: Bridge
+    scope: Scope
+    details: CallDetails | None
+    is_effect: bool
+
+    @property
+    def spec(self) -> _InterceptedSpec: ...
+
+    @property
+    def ctx(self) -> StepContext: ...
+
+    def encode(self, output: Any) -> bytes: ...
+
+    def charge(self, cost: Cost, scope: Scope | None) -> None: ...
+
+    async def abort(self, error: Exception) -> NoReturn: ...
+
+
 class Interceptor(Protocol):
     """Controls one run and its child runs. Its methods may be called from any thread of a step."""
 
@@ -52,13 +92,15 @@ class Interceptor(Protocol):
     def output(self, ctx: StepContext) -> bytes | None:
         """Return the encoded output of an attempt, or None to run the step. It may raise like the step."""
 
-    def effect(self, ctx: StepContext, scope: Scope, spec: CallSpec, effect: EffectSpec) -> tuple[CallSpec, EffectSpec]:
-        """Return the effect to request in place of the one that the step has requested."""
+    def arguments(self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]) -> ChangedArguments | None:
+        """Return the changes to an effect that a step requests, or None. `checked` has the arguments for its guard, if it has one."""
 
-    async def check(self, call: StepCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]) -> list[RuleVerdict]:
+    async def check(
+        self, call: InterceptedCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+    ) -> list[RuleVerdict]:
         """Return the verdicts of a guard's rules."""
 
-    async def result(self, call: StepCall) -> Substitute | None:
+    async def result(self, call: InterceptedCall) -> Substitute | None:
         """Return the result of a call, or None to run its function. It may raise like the function."""
 
     def child(self, pipeline: Pipeline) -> Pipeline:

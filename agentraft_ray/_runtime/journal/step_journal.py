@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +22,7 @@ from agentraft_ray._runtime.journal.effects import ChildCall, EffectCall, Effect
 from agentraft_ray._runtime.journal.execution import Execution
 from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
+from agentraft_ray._runtime.journal.interception import ChangedArguments
 from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, checked_question
 from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
@@ -172,8 +174,9 @@ class StepJournal:
         if effect is None:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.public_name!r}")
-        if self.execution.interceptor is not None:
-            spec, effect = self.execution.interceptor.effect(self._ctx, scope, spec, effect)
+        interceptor, checked = self.execution.interceptor, {} if effect.action is None else effect.action.arguments
+        if interceptor is not None and (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
+            spec, effect = _with_arguments(spec, effect, changed)
         kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
         return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
 
@@ -334,6 +337,16 @@ def digest_of_arguments(arguments: Any, name: str) -> bytes:
         place = str(error).replace("output[0]", "args", 1).replace("output[1]", "kwargs", 1)
         message = f"call {name!r}: {place}. Pass only the arguments that identify the call, and bind the others in a function with name=."
         raise OutputNotEncodable(message, field=error.field) from None
+
+
+def _with_arguments(spec: CallSpec, effect: EffectSpec, changed: ChangedArguments) -> tuple[CallSpec, EffectSpec]:
+    """Return another effect that differs in these arguments. Only an interceptor can perform it, because it has no function."""
+    assert spec.trace is not None
+    arguments, action = {**spec.trace.arguments(), **changed.given}, effect.action
+    trace, identity = dataclasses.replace(spec.trace, arguments=lambda: arguments), digest_of_arguments(dict(changed.given), spec.name)
+    action = action and dataclasses.replace(action, arguments={**action.arguments, **changed.received})
+    spec = dataclasses.replace(spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace)
+    return spec, dataclasses.replace(effect, id=digest_of_parts(effect.id, identity)[:16], action=action)
 
 
 def _trace_of(kind: TraceKind, name: str, fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> TraceSpec:
