@@ -38,7 +38,7 @@ from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults import FaultSite
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["BUILT_IN_READS", "Entry", "Recording", "Site", "is_same_effect", "read_recording"]
+__all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect", "read_recording"]
 
 BUILT_IN_READS = frozenset({"now", "random"})
 """The calls of `StepContext.now` and `StepContext.random`."""
@@ -57,7 +57,7 @@ class _Logs(msgspec.Struct, frozen=True, array_like=True):
 _decoder = msgspec.msgpack.Decoder(_Logs)
 
 
-class Entry(NamedTuple):
+class RunRecord(NamedTuple):
     """A record of the run or a descendant. A descendant's records have the position and step of the record that started it."""
 
     position: int
@@ -212,9 +212,9 @@ class Recording:
         return self._traces[step]
 
     @cached_property
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[RunRecord]:
         """The records of the run and its descendants, including their blobs, without the work inside effects."""
-        return [Entry(*entry) for entry in self._entries(self.run_id)]
+        return [RunRecord(*entry) for entry in self._entries(self.run_id)]
 
     @cached_property
     def effects(self) -> list[tuple[int, CallRecorded]]:

@@ -24,7 +24,7 @@ from agentraft_ray._tracebacks import brief
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import CallRejected, InvalidConfig
 from agentraft_ray.evaluation._excerpts import excerpt
-from agentraft_ray.evaluation._recording import BUILT_IN_READS, Entry, Recording, is_same_effect
+from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, RunRecord, is_same_effect
 from agentraft_ray.evaluation._sandbox import SandboxRun
 from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun, Usage
 from agentraft_ray.taxonomy import Cost
@@ -63,7 +63,7 @@ class Objection(NamedTuple):
     subject: bytes
 
 
-def objections(entries: Collection[Entry]) -> Iterator[Objection]:
+def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
     """Yield the rejections, abstentions, blocks and errors in these records."""
     for _, step, record in entries:
         by, reason, subject = "", "", b""
@@ -167,7 +167,9 @@ class Judge:
             spent=usage_of(run.spent),
         )
 
-    async def _outcome(self, run: SandboxRun, live: list[Entry], caught: Catch | None, stability: Stability) -> tuple[TrialOutcome, str]:
+    async def _outcome(
+        self, run: SandboxRun, live: list[RunRecord], caught: Catch | None, stability: Stability
+    ) -> tuple[TrialOutcome, str]:
         result, found = run.result, self._compare(run)
         if not run.interceptor.has_struck:
             return "inconclusive", "The replay took another course and did not reach the fault. Make the step's code deterministic."
@@ -246,7 +248,7 @@ class Judge:
                 return f"The tool {record.details.name} ran after the effect {write.public_name}, which has not really happened."
         return ""
 
-    def _first_catch(self, run: SandboxRun, live: list[Entry]) -> Catch | None:
+    def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:
         injection = run.interceptor.injection
         assert injection is not None
         if injection.site.kind == "infrastructure":
