@@ -276,7 +276,7 @@ def _claims_in_text(text: str, place: str, sources: Sources, scales: Set[Decimal
     decimal_mark = decimal_mark_of(text)
     for claim in mentions(text, decimal_mark=decimal_mark if decimal_mark == (sources.decimal_mark or ".") else ""):
         number = next(iter(claim.values), None) if not claim.units and claim.text.isdecimal() else None
-        is_label = claim.start in own and number is not None and not claim.in_words
+        is_label = claim.start in own and number is not None and not claim.in_words and not sources.counts_differently(claim)
         if is_label or (claim.values & _RATING_SCALES and _OUT_OF.search(claim.before[-24:])) or _PRECISION.match(claim.after):
             yield Claim(claim, Support.FULL, is_label=True)
             continue
