@@ -246,7 +246,7 @@ def test_cached_resource_is_not_a_change() -> None:
     [
         (lambda deps: setattr(deps, "note", threading.Lock()), "deps.note held a lock, which was replaced"),
         (lambda deps: setattr(deps, "note", None), "deps.note held a lock, which was replaced"),
-        (lambda deps: deps.items.append({"callback": print}), r"deps.items\[0\]\['callback'\] is a builtin_function"),
+        (lambda deps: deps.items.append({"callback": len}), r"deps.items\[0\]\['callback'\] is a builtin_function"),
         (lambda deps: deps.items.append({Plain()}), "compared by identity"),
     ],
 )

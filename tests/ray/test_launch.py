@@ -140,7 +140,7 @@ def test_settings_come_from_arguments_then_environment_then_file_then_pyproject(
         ({"coordinators": "many"}, "coordinators: .*got 'many'"),
         ({"colour": "red"}, "colour: .*got 'red'"),
         ({"durability": "maybe", "name": "odd"}, "maybe"),
-        ({"store": "ftp://nowhere", "name": "odd"}, "ftp://nowhere"),
+        ({"store": "ftp://nowhere", "directory": None, "name": "odd"}, "ftp://nowhere"),
         ({"encryption_key": "short", "name": "odd"}, "32 bytes"),
     ],
 )

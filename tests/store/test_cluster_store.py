@@ -97,13 +97,14 @@ async def test_a_call_whose_actor_is_lost_is_made_again_and_stands_once(
 
 
 async def test_without_a_store_actor_runs_continue_and_all_else_is_unavailable_by_name(peer: ActorPeer) -> None:
-    brief = msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2})
-    store = ClusterStore(brief, peer)
+    store = ClusterStore(peer.spec, peer)
+    impatient = ClusterStore(msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2}), peer)
     pens = [await admitted(store) for _ in range(3)]
     peer.lose_before.update({"renew_lease": 1_000})
     pens.append(await admitted(store))
     with pytest.raises(StoreUnavailable, match="store actor store .* resume the run"):
-        await store.renew_lease("owner", 5)
+        await impatient.renew_lease("owner", 5)
+    await impatient.close()
     answers = await store.append_many([pen.entry(b"one") for pen in pens])
     assert [answer.kind for answer in answers if isinstance(answer, Answer)] == [AnswerKind.APPENDED] * 4
     assert await store.push_command(pens[0].run_id, Command("c", b"body"))

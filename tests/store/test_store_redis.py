@@ -44,7 +44,7 @@ class TestRedisStore(StoreConformance):
 
 
 def limit_inboxes(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
-    for module in ("group_commit", "memory", "redis"):
+    for module in ("_group_commit", "memory", "redis"):
         monkeypatch.setattr(f"agentraft_ray.checkpoint.{module}.MAX_INBOX", size)
 
 

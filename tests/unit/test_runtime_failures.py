@@ -283,7 +283,8 @@ def test_a_hanging_sync_step_does_not_keep_the_process_from_ending() -> None:
     assert done.stdout.strip() == "False"
     warnings = done.stderr.splitlines()
     assert len(warnings) == 2, "about the step and about the run, and nothing else"
-    assert all("did not return within 0.05 s" in line for line in warnings)
+    assert "did not return within 0.05 s" in warnings[0]
+    assert "MaxRetriesExceeded" in warnings[1]
 
 
 # --- outputs that cannot be stored -------------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ from agentraft_ray._protocol.records import StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
-from tests.unit.judges import Model, judge, says
+from tests.unit.judges import Model, judge, says, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -118,7 +118,12 @@ async def test_a_verdict_under_way_when_the_run_is_cancelled_is_booked() -> None
 
 async def test_panel_is_charged_for_cancelled_calls() -> None:
     slow = Model(gate=asyncio.Event())
-    result = await run([text], QuorumVerifier([judge(Model()), judge(Model()), judge(slow)], rule="k_of_n"))
+
+    async def fast(system: str, user: str) -> Any:
+        await until(lambda: slow.asked)
+        return await Model()(system, user)
+
+    result = await run([text], QuorumVerifier([judge(fast), judge(fast), judge(slow)], rule="k_of_n"))
     assert (result.success, result.cost.usd, result.cost.usd_at_least) == (True, None, pytest.approx(0.22))
     assert slow.cancelled == 1
 

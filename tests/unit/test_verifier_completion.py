@@ -12,7 +12,7 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CompletionVerifier, VerificationResult, Verifier, VerifyInput, offending_values
 
 
-def pay(status: Any = "succeeded", amount: int = 98, **fields: Any) -> TracedCall:
+def pay(status: Any = "succeeded", amount: int | str = 98, **fields: Any) -> TracedCall:
     return TracedCall(kind="effect", name="pay", arguments={"amount": amount}, status=status, **fields)
 
 
@@ -85,7 +85,7 @@ async def test_finished_report_passes(report: Any) -> None:
         ("Paid.", [pay(), pay()], False),
         ("Paid.", [pay(), pay(is_repeat=True)], False),
         ("Paid. I requested it twice, but it ran only once.", [pay(), pay(is_repeat=True)], True),
-        ("Paid.", [pay(is_repeat=True)], True),
+        ("Paid.", [pay(), pay(amount="98", is_repeat=True)], False),
         ("Paid both.", [pay(), pay(amount=5)], True),
     ],
 )

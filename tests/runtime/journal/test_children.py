@@ -170,10 +170,13 @@ async def test_pipelines_built_in_a_step_are_released() -> None:
         return await ctx.run(child, Task("Summarize"), returns=str)
 
     async with coordinator_for(step) as coordinator:
-        for number in range(40):
-            assert (await coordinator.run(Task("Report", id=f"run-{number}"))).output == "a summary"
-        gc.collect()
-        assert pipelines[0]() is None
+        for _ in range(10):  # cancelled timers keep their contexts until asyncio purges them
+            for _ in range(50):
+                assert (await coordinator.run(Task("Report"))).output == "a summary"
+            gc.collect()
+            if pipelines[0]() is None:
+                return
+        pytest.fail("the first pipeline is still referenced")
 
 
 async def test_invalid_child_does_not_break_closing() -> None:
