@@ -1,6 +1,8 @@
 """Whether a value fits a type, at any depth, and the conversion of its data. What fits already comes back untouched.
 
 "The data of one" is what JSON has for it: a dict for a class, a text for a date, a list for a tuple. Numbers are never made of texts.
+
+Each annotation and class is compiled once into a function. The path to an item is formatted only if the item is invalid.
 """
 
 from __future__ import annotations
@@ -9,8 +11,11 @@ import collections
 import datetime as dt
 import decimal
 import enum
+import functools
 import ipaddress
+import itertools
 import math
+import operator
 import pathlib
 import re
 import types
@@ -28,6 +33,7 @@ from agentraft_ray._values.instances import (
     IS_MISSING,
     MISSING,
     Misfit,
+    builder_of,
     check_model,
     family_of,
     is_left_to_pydantic,
@@ -35,6 +41,7 @@ from agentraft_ray._values.instances import (
     is_url,
     kept_as,
     python_scalar,
+    splitter_of,
 )
 
 __all__ = ["Fitting", "is_multiple"]
@@ -87,7 +94,6 @@ Fit = Callable[[Any], Any]
 _OF_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, uuid.UUID, decimal.Decimal)  # what msgspec reads as RFC 3339 and others say
 _OF_ANY_TEXT = (pathlib.PurePath, ipaddress._IPAddressBase)
 _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
-_PLAIN = (str, int, float, bool, bytes)
 _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex, float, int)}
 
 
@@ -125,7 +131,7 @@ class Fitting:
         origin, inside = typing.get_origin(annotation), typing.get_args(annotation)
         kind = origin or annotation
         if annotation is None or annotation is types.NoneType:
-            return _exactly(None)
+            return _accepting({types.NoneType}, _exactly(None))
         if kind in UNIONS:
             return self._union(inside, is_data)
         if kind is typing.Literal:
@@ -141,15 +147,18 @@ class Fitting:
         if issubclass(kind, tuple) and inside and inside[-1] is not Ellipsis:
             return self._places(inside, is_data)
         if _is_collection(kind):
-            return self._collection(kind, self._fit_of(inside[0], is_data) if inside else _anything, inside[0] if inside else Any)
+            return self._collection(kind, self._fit_of(inside[0], is_data) if inside else _anything)
         return _anything if is_schema_of_others(kind) and not is_url(kind) else _leaf(kind, is_data)
 
     def _union(self, options: Sequence[Any], is_data: bool) -> Fit:
         """The first option that the value fits as it is; else the one that can be made of it, where a dict has the fewest other keys."""
         fits = [(self._keys_of(option), self._fit_of(option, is_data)) for option in options]
         expected = " | ".join(map(_named, options))
+        accepted = frozenset[type]().union(*(_accepted(one) for _, one in fits))
 
         def fit(value: Any) -> Any:
+            if type(value) in accepted:
+                return value
             made: list[Any] = []
             flaws: list[Misfit] = []
             for _, one in sorted(fits, key=lambda pair: len(value.keys() - pair[0])) if type(value) is dict else fits:
@@ -166,7 +175,7 @@ class Fitting:
             inner = [misfit for misfit in flaws if misfit.flaws[0][0]]
             raise inner[0] if inner else _unexpected(expected, value)
 
-        return fit
+        return _accepting(accepted, fit)
 
     def _keys_of(self, option: Any) -> frozenset[str]:
         kind = typing.get_origin(bare(option)) or bare(option)
@@ -177,7 +186,8 @@ class Fitting:
 
     # --- containers ----------------------------------------------------------------------------------------------------------
 
-    def _collection(self, kind: type, inner: Fit, item_type: Any) -> Fit:
+    def _collection(self, kind: type, inner: Fit) -> Fit:
+        accepted = _accepted(inner)
         built = kind if kind in _SEQUENCES else next((one for one in _SEQUENCES if issubclass(one, kind)), list)
 
         def fit(value: Any) -> Any:
@@ -192,7 +202,7 @@ class Fitting:
                 if len(made) != len(value):
                     raise Misfit(("", "has items that are equal"))
                 return made
-            if inner is _anything or not isinstance(value, _SEQUENCES) or _are_all(value, item_type):
+            if inner is _anything or not isinstance(value, _SEQUENCES) or accepted.issuperset(map(type, value)):
                 return value
             items = _each(value, inner)
             return value if all(map(_same, items, value)) else type(value)(items)
@@ -207,7 +217,7 @@ class Fitting:
                 raise _unexpected("tuple", value)
             if len(value) != len(fits):
                 raise Misfit(("", f"expected {len(fits)} items, got {len(value)}"))
-            items = _fitted((f"[{place}]", one, item) for place, (one, item) in enumerate(zip(fits, value, strict=True)))
+            items = _fitted(zip(itertools.count(), fits, value, strict=False), _position)
             return value if isinstance(value, tuple) and all(map(_same, items, value)) else tuple(items)
 
         return fit
@@ -217,17 +227,17 @@ class Fitting:
             inside = (*inside, int) if inside else ()
         key_fit, item_fit = (self._fit_of(one, is_data) for one in inside) if len(inside) == 2 else (_anything, _anything)
         if inside and inside[0] is int:
-            key_fit = _whole_number
+            key_fit = _accepting({int}, _whole_number)
 
         def fit(value: Any) -> Any:
             if not isinstance(value, kind):
                 if type(value) is not dict or not issubclass(kind, dict):
                     raise _unexpected(_named(kind), value)
                 value = kind(value) if kind is not collections.defaultdict else value
-            if not inside or (_are_all(value, inside[0]) and (item_fit is _anything or _are_all(value.values(), inside[1]))):
+            if _accepts_all(key_fit, value) and _accepts_all(item_fit, value.values()):
                 return value
-            keys = _fitted((f"[key {key!r:.50}]", key_fit, key) for key in value)
-            items = _fitted((f".{key}" if isinstance(key, str) else f"[{key!r:.50}]", item_fit, item) for key, item in value.items())
+            keys = _fitted(((key, key_fit, key) for key in value), "[key {!r:.50}]".format)
+            items = _fitted(zip(value, itertools.repeat(item_fit), value.values(), strict=False), _entry)
             if all(map(_same, keys, value)) and all(map(_same, items, value.values())):
                 return value
             made = dict(zip(keys, items, strict=True))
@@ -239,17 +249,17 @@ class Fitting:
 
     def _typed_dict(self, kind: Any, parameters: dict[Any, Any]) -> Fit:
         fits: dict[str, Fit] = {}
-        required: set[str] = set()
+        required: list[str] = []
 
         def fit(value: Any) -> Any:
             if not fits:  # not before, as classes may contain themselves
                 types_of_keys = self._types_of(kind)
-                required.update(required_keys(kind, types_of_keys))
+                required[:] = sorted(required_keys(kind, types_of_keys))
                 fits.update({name: self._fit_of(_with(hint, parameters), True) for name, hint in types_of_keys.items()})
             if not isinstance(value, dict):
                 raise _unexpected(kind.__name__, value)
-            missing = [(f".{name}", IS_MISSING) for name in sorted(required) if name not in value]
-            items = _fitted(((f".{key}", fits.get(key, _anything), item) for key, item in value.items()), missing)
+            missing = [(f".{name}", IS_MISSING) for name in required if name not in value]
+            items = _fitted(((key, fits.get(key, _anything), item) for key, item in value.items()), _attribute, missing)
             return value if all(map(_same, items, value.values())) else dict(zip(value, items, strict=True))
 
         return fit
@@ -257,27 +267,22 @@ class Fitting:
     def _instance(self, kind: type, parameters: dict[Any, Any]) -> Fit:
         family = family_of(kind)
         assert family is not None
-        by_kind: dict[type, dict[str, Fit]] = {}
+        constructor = functools.cache(lambda: self._constructor(kind, parameters))  # on first use, as classes may contain themselves
+        fields_by_kind: dict[type, list[tuple[str, frozenset[type], Fit]]] = {}
 
-        def fits_of(actual: type) -> dict[str, Fit]:
-            if actual not in by_kind:
-                names, hints = family.names(actual), self._types_of(actual)
-                by_kind[actual] = {
-                    name: self._field(actual, name, _with(hint, parameters)) for name, hint in hints.items() if name in names
-                }
-            return by_kind[actual]
+        def fields_of(actual: type) -> list[tuple[str, frozenset[type], Fit]]:
+            names, hints = family.names(actual), self._types_of(actual)
+            fits = {name: self._field(actual, name, _with(hint, parameters)) for name, hint in hints.items() if name in names}
+            return [(name, _accepted(one), one) for name, one in fits.items()]
 
         def fit(value: Any) -> Any:
-            if not isinstance(value, kind) and not _is_generic_of(kind, type(value)):
-                return self._instance_of(kind, value, parameters)
             actual = type(value)
-            fits = fits_of(actual)
-            old = {name: item for name in fits if (item := getattr(value, name, fits)) is not fits}
-            items = _fitted((f".{name}", fits[name], item) for name, item in old.items())
-            if all(map(_same, items, old.values())):
-                return value
-            fields, rest = family.apart(value)
-            return family.together(actual, fields | dict(zip(old, items, strict=True)), rest)
+            fields = fields_by_kind.get(actual)
+            if fields is None:
+                if not isinstance(value, kind) and not _is_generic_of(kind, actual):
+                    return constructor()(value)
+                fields = fields_by_kind[actual] = fields_of(actual)
+            return _with_fitted_fields(value, fields)
 
         return fit
 
@@ -292,59 +297,107 @@ class Fitting:
         except Misfit:
             return _or_constant(fit, default)
 
-    def _instance_of(self, kind: type, data: Any, parameters: dict[Any, Any]) -> Any:
-        """A new instance of the data of one, by its constructor."""
+    def _constructor(self, kind: type, parameters: dict[Any, Any]) -> Fit:
+        """Return the function that creates an instance from its data, with the constructor of the class."""
         family = family_of(kind)
         assert family is not None
         if hasattr(kind, "__pydantic_validator__") and hasattr(kind, "model_validate"):
-            if not isinstance(data, dict) and not getattr(kind, "__pydantic_root_model__", False):
+            return _model_constructor(kind, check_model if self._only_json else family.make)
+        names, required, hints = family.names(kind), family.required(kind), self._types_of(kind)
+        keys = family.json_keys(kind) if self._only_json else family.keys(kind)
+        is_positional = issubclass(kind, tuple) or _is_array_like(kind)
+        fit_of = functools.cache(lambda name: self._field(kind, name, _with(hints.get(name, Any), parameters), is_data=True))
+
+        def construct(data: Any) -> Any:
+            if is_positional and isinstance(data, (list, tuple)) and len(data) <= len(names):
+                data = dict(zip(names, data, strict=False))
+            if not isinstance(data, dict):
                 raise _unexpected(kind.__name__, data)
-            return check_model(kind, data) if self._only_json else family.make(kind, data)
-        if isinstance(data, (list, tuple)) and (issubclass(kind, tuple) or _is_array_like(kind)):
-            data = dict(zip(family.names(kind), data, strict=False)) if len(data) <= len(family.names(kind)) else data
-        if not isinstance(data, dict):
+            _check_tag(kind, data)
+            given = {keys[key]: item for key, item in data.items() if key in keys}
+            missing = [(f".{name}", IS_MISSING) for name in required if name not in given]
+            items = _fitted(zip(given, map(fit_of, given), given.values(), strict=True), _attribute, missing)
+            if self._only_json:
+                return data
+            try:
+                return family.make(kind, dict(zip(given, items, strict=True)))
+            except Misfit:
+                raise
+            except Exception as error:  # noqa: BLE001 - the boundary to the user's class: its constructor refuses the data
+                raise Misfit(("", f"{type(error).__name__}: {error}"[:500])) from None
+
+        return construct
+
+
+def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Fit:
+    def construct(data: Any) -> Any:
+        if not isinstance(data, dict) and not getattr(kind, "__pydantic_root_model__", False):
             raise _unexpected(kind.__name__, data)
-        _check_tag(kind, data)
-        hints, keys = self._types_of(kind), family.json_keys(kind) if self._only_json else family.keys(kind)
-        given = {keys[key]: item for key, item in data.items() if key in keys}
-        missing = [(f".{name}", IS_MISSING) for name in family.required(kind) if name not in given]
-        types_ = {name: _with(hints.get(name, Any), parameters) for name in given}
-        fits = ((f".{name}", self._field(kind, name, types_[name], is_data=True), item) for name, item in given.items())
-        arguments = dict(zip(given, _fitted(fits, missing), strict=True))
-        if self._only_json:
-            return data
+        return validate(kind, data)
+
+    return construct
+
+
+def _with_fitted_fields(value: Any, fields: Sequence[tuple[str, frozenset[type], Fit]]) -> Any:
+    """Return the instance itself if its fields fit, or a copy with the converted ones. Raises Misfit."""
+    changed: dict[str, Any] = {}
+    flaws: list[tuple[str, str]] = []
+    for name, accepted, fit in fields:
+        item = getattr(value, name, _UNSET)
+        if type(item) in accepted or item is _UNSET:
+            continue
         try:
-            return family.make(kind, arguments)
-        except Misfit:
-            raise
-        except Exception as error:  # noqa: BLE001 - the boundary to the user's class: its constructor refuses the data
-            raise Misfit(("", f"{type(error).__name__}: {error}"[:500])) from None
+            if (made := fit(item)) is not item:
+                changed[name] = made
+        except Misfit as misfit:
+            flaws += misfit.under(f".{name}")
+    if flaws:
+        raise Misfit(*flaws)
+    if not changed:
+        return value
+    old, rest = splitter_of(type(value))(value)
+    return builder_of(type(value))(old | changed, rest)
 
 
-def _fitted(items: abc.Iterable[tuple[str, Fit, Any]], flaws: Sequence[tuple[str, str]] = ()) -> list[Any]:
-    """Each item fitted; all that is wrong with any of them in one Misfit."""
+def _fitted(items: abc.Iterable[tuple[Any, Fit, Any]], place: Callable[[Any], str], flaws: Sequence[tuple[str, str]] = ()) -> list[Any]:
+    """Fit each (key, fit, item). Raises one Misfit with all flaws, whose paths `place` formats from the keys."""
     found, flaws = [], list(flaws)
-    for place, fit, item in items:
+    for key, fit, item in items:
         try:
             found.append(fit(item))
         except Misfit as misfit:
-            flaws += misfit.under(place)
+            flaws += misfit.under(place(key))
     if flaws:
         raise Misfit(*flaws)
     return found
 
 
 def _each(value: abc.Iterable[Any], inner: Fit) -> list[Any]:
-    return _fitted((f"[{place}]", inner, item) for place, item in enumerate(value))
+    return _fitted(zip(itertools.count(), itertools.repeat(inner), value, strict=False), _position)
 
 
-def _are_all(items: abc.Iterable[Any], kind: Any) -> bool:
-    """Whether all items are plainly of one type: the quick answer for most values, found in C."""
-    return kind in _PLAIN and {kind}.issuperset(map(type, items))
+_position = "[{}]".format
+_attribute = ".{}".format
+_same = operator.is_
+_UNSET = object()
 
 
-def _same(one: Any, other: Any) -> bool:
-    return one is other
+def _entry(key: Any) -> str:
+    return f".{key}" if isinstance(key, str) else f"[{key!r:.50}]"
+
+
+def _accepting(kinds: abc.Iterable[type], fit: Fit) -> Fit:
+    """Declare that `fit` returns every value of exactly these classes unchanged, so that containers can skip the call."""
+    vars(fit)["accepted"] = frozenset(kinds)
+    return fit
+
+
+def _accepted(fit: Fit) -> frozenset[type]:
+    return getattr(fit, "accepted", frozenset())
+
+
+def _accepts_all(fit: Fit, items: abc.Iterable[Any]) -> bool:
+    return fit is _anything or _accepted(fit).issuperset(map(type, items))
 
 
 def _anything(value: Any) -> Any:
@@ -359,7 +412,7 @@ def _or_constant(fit: Fit, constant: Any) -> Fit:
     def lenient(value: Any) -> Any:
         return value if type(value) is type(constant) and value == constant else fit(value)
 
-    return lenient
+    return _accepting(_accepted(fit), lenient)
 
 
 def _named(kind: Any) -> str:
@@ -412,7 +465,7 @@ def _leaf(kind: type, is_data: bool) -> Fit:
             return value
         return _of_data(kind, value)
 
-    return fit
+    return _accepting(allowed, fit)
 
 
 def _of_data(kind: Any, value: Any) -> Any:

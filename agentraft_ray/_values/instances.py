@@ -2,6 +2,7 @@
 equivalents of other values: Python's for the scalars of numpy, and JSON's for dates, amounts and sets.
 
 One `Family` for each way to write such a class: dataclasses and attrs, msgspec Structs, pydantic models, named tuples.
+A family inspects each class once, and returns the two functions that split and build its instances.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import fractions
 import functools
 import inspect
 import ipaddress
+import itertools
 import json
 import math
 import pathlib
@@ -24,7 +26,7 @@ import re
 import sys
 import typing
 import uuid
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from fractions import Fraction
 from typing import Any, TypeVar
 
@@ -36,6 +38,7 @@ __all__ = [
     "OF_TEXT",
     "Family",
     "Misfit",
+    "builder_of",
     "builtin_of",
     "builtin_value",
     "check_model",
@@ -49,6 +52,7 @@ __all__ = [
     "json_value",
     "kept_as",
     "python_scalar",
+    "splitter_of",
 ]
 
 _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
@@ -83,6 +87,18 @@ _set_class = object.__dict__["__class__"].__set__
 
 Flaw = tuple[str, str]
 """(place such as ``.items[1].total``, what is wrong there)"""
+
+Splitter = Callable[[Any], tuple[dict[str, Any], list[Any]]]
+"""Returns a new dict with the fields of an instance, and a list with the rest of its state.
+
+That list holds lists of field names, flags, and at most one dict of further values.
+"""
+
+Builder = Callable[[dict[str, Any], Sequence[Any]], Any]
+"""Rebuilds an instance from the result of a `Splitter`, and may keep the dict.
+
+No constructor, hook or validator runs. Raises Misfit if the class has changed incompatibly.
+"""
 
 
 def _remembered(about: Callable[[Any], T]) -> Callable[[Any], T]:
@@ -125,43 +141,47 @@ class Family:
             make = MISSING if getattr(default, "takes_self", True) else default.factory
         return self.constant(kind, name) if make is MISSING else make()
 
-    def apart(self, value: Any) -> tuple[dict[str, Any], list[Any]]:
-        """The fields of an instance by name, and what else it takes to put it together: here the names of fields that are not set."""
-        kind: Any = type(value)
+    def splitter(self, kind: type) -> Splitter:
+        """Create the splitter of a class. Use `splitter_of`, which caches it."""
         names, slots, remembered = self.names(kind), _slots(kind), _remembered_by(kind)
-        fields = dict(getattr(value, "__dict__", ()))
-        if slots:
-            fields |= {name: item for name in slots if (item := getattr(value, name, MISSING)) is not MISSING}
-        for name in remembered:
-            fields.pop(name, None)
-        if len(fields) == len(names) and all(name in fields for name in names):
-            return fields, []
-        fields |= {name: getattr(value, name) for name in names if name not in fields and hasattr(value, name)}  # by the class's default
-        unset = [name for name in names if name not in fields]
-        return fields, [unset] if unset else []
+        declared = frozenset(names)
 
-    def together(self, kind: type, fields: dict[str, Any], rest: list[Any]) -> Any:
-        """The instance that was taken apart. No constructor, hook or validator runs. Raises Misfit where the class has changed."""
-        made: Any = object.__new__(kind)
-        whole, slots = self._completed(kind, fields, rest[0] if rest else ()), _slots(kind)
-        if not slots:
-            made.__dict__.update(whole)
+        def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
+            fields = dict(getattr(value, "__dict__", ()))
+            if slots:
+                fields |= {name: item for name in slots if (item := getattr(value, name, MISSING)) is not MISSING}
+            for name in remembered:
+                fields.pop(name, None)
+            if fields.keys() >= declared:
+                return fields, []
+            fields |= {name: getattr(value, name) for name in names if name not in fields and hasattr(value, name)}  # class defaults
+            unset = [name for name in names if name not in fields]
+            return fields, [unset] if unset else []
+
+        return split
+
+    def builder(self, kind: type) -> Builder:
+        """Create the builder of a class. Use `builder_of`, which caches it."""
+        declared, slots = frozenset(self.names(kind)), _slots(kind)
+        caches_hash = _HASH_CACHE in slots
+
+        def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
+            made: Any = object.__new__(kind)
+            if not fields.keys() >= declared:
+                fields = self._completed(kind, fields, rest[0] if rest else ())
+            if not slots:
+                made.__dict__.update(fields)
+                return made
+            _set_fields(made, fields, object.__setattr__)
+            if caches_hash:
+                object.__setattr__(made, _HASH_CACHE, None)
             return made
-        for name, value in whole.items():
-            try:
-                object.__setattr__(made, name, value)
-            except AttributeError:
-                raise Misfit((f".{name}", f"{kind.__name__} has no such field any more")) from None
-        if _HASH_CACHE in slots:
-            object.__setattr__(made, _HASH_CACHE, None)
-        return made
+
+        return build
 
     def _completed(self, kind: type, fields: dict[str, Any], unset: Iterable[str] = ()) -> dict[str, Any]:
         """The fields with the defaults of those that the class has got since it was written."""
-        names = self.names(kind)
-        if all(name in fields for name in names):
-            return fields
-        added = [name for name in names if name not in fields and name not in unset]
+        added = [name for name in self.names(kind) if name not in fields and name not in unset]
         defaults = {name: self.default(kind, name, fields) for name in added}
         why = f"{kind.__name__} has this field now, and what was written has not"
         flaws = [(f".{name}", why) for name in added if defaults[name] is MISSING]
@@ -190,6 +210,14 @@ class Family:
         return kind(**arguments)
 
 
+def _set_fields(made: Any, fields: dict[str, Any], set_field: Callable[[Any, str, Any], None]) -> None:
+    for name, value in fields.items():
+        try:
+            set_field(made, name, value)
+        except AttributeError:
+            raise Misfit((f".{name}", f"{type(made).__name__} has no such field any more")) from None
+
+
 class _Structs(Family):
     def names(self, kind: Any) -> tuple[str, ...]:
         return tuple(kind.__struct_fields__)
@@ -202,20 +230,27 @@ class _Structs(Family):
         make = next(field.default_factory for field in msgspec.structs.fields(kind) if field.name == name)
         return self.constant(kind, name) if make is msgspec.NODEFAULT else make()
 
-    def apart(self, value: Any) -> tuple[dict[str, Any], list[Any]]:
-        fields = {name: item for name in self.names(type(value)) if (item := getattr(value, name)) is not msgspec.UNSET}
-        unset = [name for name in self.names(type(value)) if name not in fields]
-        return fields, [unset] if unset else []
+    def splitter(self, kind: type) -> Splitter:
+        names = self.names(kind)
 
-    def together(self, kind: type, fields: dict[str, Any], rest: list[Any]) -> Any:
-        made = copy.copy(_blank(kind))
-        unset = rest[0] if rest else []
-        for name, value in (self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)).items():
-            try:
-                msgspec.structs.force_setattr(made, name, value)
-            except AttributeError:
-                raise Misfit((f".{name}", f"{kind.__name__} has no such field any more")) from None
-        return made
+        def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
+            fields = {name: item for name in names if (item := getattr(value, name)) is not msgspec.UNSET}
+            return fields, [] if len(fields) == len(names) else [[name for name in names if name not in fields]]
+
+        return split
+
+    def builder(self, kind: type) -> Builder:
+        declared, blank = frozenset(self.names(kind)), _blank(kind)
+
+        def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
+            if rest or not fields.keys() >= declared:
+                unset = rest[0] if rest else []
+                fields = self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)
+            made = copy.copy(blank)
+            _set_fields(made, fields, msgspec.structs.force_setattr)
+            return made
+
+        return build
 
     def keys(self, kind: Any) -> dict[str, str]:
         return {name: name for name in kind.__struct_fields__} | self.json_keys(kind)
@@ -224,7 +259,6 @@ class _Structs(Family):
         return dict(zip(kind.__struct_encode_fields__, kind.__struct_fields__, strict=True))
 
 
-@_remembered
 def _blank(kind: Any) -> Any:
     """An instance to copy: msgspec makes none without running `__post_init__`, so it is made of a subclass without that."""
     plain = type(kind)(f"<blank {kind.__name__}>", (kind,), {"__post_init__": lambda _: None, "__module__": __name__})
@@ -245,28 +279,42 @@ class _Pydantic(Family):
         field = kind.__pydantic_fields__[name]
         return MISSING if field.is_required() else field.get_default(call_default_factory=True, validated_data=dict(others))
 
-    def apart(self, value: Any) -> tuple[dict[str, Any], list[Any]]:
-        state = _base_model().__getstate__(value)
-        names, inside = self.names(type(value)), state["__dict__"]
-        fields = {name: inside[name] for name in names if name in inside}  # others in there are cached properties
-        unset = [name for name in names if name not in inside]
-        extra = state["__pydantic_extra__"]
-        rest = [unset, sorted(state["__pydantic_fields_set__"]), extra is not None, state["__pydantic_private__"]]
-        return fields | (extra or {}), rest
+    def splitter(self, kind: Any) -> Splitter:
+        names, get_state = self.names(kind), _base_model().__getstate__
 
-    def together(self, kind: Any, fields: dict[str, Any], rest: list[Any]) -> Any:
-        unset, given, has_extra, private = rest or ([], fields, False, None)  # it was a class of another library before
-        made = object.__new__(kind)
-        names = self.names(kind)
-        whole = self._completed(kind, fields, unset)
-        state = {
-            "__dict__": {name: value for name, value in whole.items() if name in names},
-            "__pydantic_fields_set__": set(given),
-            "__pydantic_extra__": {name: value for name, value in whole.items() if name not in names} if has_extra else None,
-            "__pydantic_private__": _private_of(kind, private),
-        }
-        _base_model().__setstate__(made, state)
-        return made
+        def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
+            fields, unset = value.__dict__.copy(), []
+            if tuple(fields) != names:  # it has unset fields, cached properties, or another order
+                unset = [name for name in names if name not in fields]
+                fields = {name: fields[name] for name in names if name in fields}
+            extra, private = value.__pydantic_extra__, value.__pydantic_private__
+            if extra:
+                fields |= extra
+            if private:
+                private = get_state(value)["__pydantic_private__"]  # without the undefined ones
+            return fields, [unset, sorted(value.__pydantic_fields_set__), extra is not None, private]
+
+        return split
+
+    def builder(self, kind: Any) -> Builder:
+        declared, has_private = frozenset(self.names(kind)), bool(kind.__private_attributes__)
+        new, set_attribute = object.__new__, object.__setattr__
+
+        def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
+            unset, given, has_extra, private = rest or ([], fields, False, None)  # it was a class of another library before
+            extra = {}
+            if fields.keys() != declared:
+                whole = self._completed(kind, fields, unset)
+                fields = {name: value for name, value in whole.items() if name in declared}
+                extra = {name: value for name, value in whole.items() if name not in declared}
+            made = new(kind)
+            set_attribute(made, "__pydantic_fields_set__", set(given))
+            set_attribute(made, "__pydantic_extra__", extra if has_extra else None)
+            set_attribute(made, "__pydantic_private__", _private_of(kind, private) if has_private else None)
+            set_attribute(made, "__dict__", fields)  # last, because a root model stores the two above in its dict
+            return made
+
+        return build
 
     def keys(self, kind: Any) -> dict[str, str]:
         names = {name: name for name in kind.__pydantic_fields__}
@@ -283,10 +331,8 @@ class _Pydantic(Family):
         return made
 
 
-def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any] | None:
+def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:
     """The private attributes of an instance, with the defaults of those that the model has got since it was written."""
-    if not kind.__private_attributes__:
-        return None
     added = {name: one.get_default() for name, one in kind.__private_attributes__.items() if name not in (known or {})}
     return {**(known or {}), **{name: value for name, value in added.items() if repr(value) != "PydanticUndefined"}}
 
@@ -321,22 +367,32 @@ def _is_day(error: Mapping[str, Any]) -> bool:
 
 def _refuse_misread(made: Any, data: Any) -> None:
     """pydantic takes a text of digits for seconds since 1970: "2026" for half past midnight on the first day of all."""
-    flaws: list[Flaw] = []
-    left = [("", made, data)]
-    while left:
-        place, value, raw = left.pop()
-        if isinstance(value, dt.date):
-            if isinstance(raw, str) and not re.search(r"\d\D+\d", raw):
-                flaws.append((place, f"expected a {type(value).__name__} as RFC 3339 has it"))
-        elif isinstance(value, (list, tuple)) and isinstance(raw, (list, tuple)):
-            left += [(f"{place}[{position}]", *pair) for position, pair in enumerate(zip(value, raw, strict=False))]
-        elif isinstance(value, dict) and isinstance(raw, dict):
-            left += [(f"{place}.{key}", value[key], raw[key]) for key in value.keys() & raw.keys()]
-        elif isinstance(raw, dict) and family_of(type(value)) is _PYDANTIC:
-            names = _PYDANTIC.keys(type(value))
-            left += [(f"{place}.{key}", getattr(value, names[key], None), item) for key, item in raw.items() if key in names]
+    flaws = _misread(made, data)
     if flaws:
         raise Misfit(*flaws)
+
+
+def _misread(value: Any, raw: Any) -> list[Flaw]:
+    """Return the dates in `value` that pydantic has made of a bare number in a string."""
+    parts: Iterable[tuple[Any, Any, Any]]
+    if isinstance(value, dt.date):
+        is_misread = isinstance(raw, str) and not re.search(r"\d\D+\d", raw)
+        return [("", f"expected a {type(value).__name__} as RFC 3339 has it")] if is_misread else []
+    if isinstance(raw, (list, tuple)) and isinstance(value, (list, tuple)):
+        place, parts = "[{}]", zip(itertools.count(), value, raw, strict=False)
+    elif isinstance(raw, dict) and isinstance(value, dict):
+        place, parts = ".{}", [(key, value[key], raw[key]) for key in value if key in raw]
+    elif isinstance(raw, dict) and family_of(type(value)) is _PYDANTIC:
+        names = _model_keys(type(value))
+        place, parts = ".{}", [(key, getattr(value, names[key], None), item) for key, item in raw.items() if key in names]
+    else:
+        return []
+    return [(place.format(key) + inner, what) for key, item, was in parts if item is not was for inner, what in _misread(item, was)]
+
+
+@_remembered
+def _model_keys(kind: Any) -> dict[str, str]:
+    return _PYDANTIC.keys(kind)
 
 
 @_remembered
@@ -393,15 +449,21 @@ class _NamedTuples(Family):
     def keys(self, kind: Any) -> dict[str, str]:
         return {name: name for name in kind._fields}
 
-    def apart(self, value: Any) -> tuple[dict[str, Any], list[Any]]:
-        return dict(zip(value._fields, tuple.__iter__(value), strict=True)), []
+    def splitter(self, kind: Any) -> Splitter:
+        return lambda value: (dict(zip(kind._fields, tuple.__iter__(value), strict=True)), [])
 
-    def together(self, kind: Any, fields: dict[str, Any], rest: list[Any]) -> Any:
-        whole = self._completed(kind, fields)
-        gone = [(f".{name}", f"{kind.__name__} has no such field any more") for name in whole if name not in kind._fields]
-        if gone:
-            raise Misfit(*gone)
-        return tuple.__new__(kind, [whole[name] for name in kind._fields])
+    def builder(self, kind: Any) -> Builder:
+        names, declared = self.names(kind), frozenset(kind._fields)
+
+        def build(fields: dict[str, Any], _: Sequence[Any]) -> Any:
+            if fields.keys() != declared:
+                fields = self._completed(kind, fields)
+                gone = [(f".{name}", f"{kind.__name__} has no such field any more") for name in fields if name not in declared]
+                if gone:
+                    raise Misfit(*gone)
+            return tuple.__new__(kind, [fields[name] for name in names])
+
+        return build
 
 
 _ATTRIBUTES, _STRUCTS, _PYDANTIC, _NAMED_TUPLES = Family(), _Structs(), _Pydantic(), _NamedTuples()
@@ -418,6 +480,23 @@ def family_of(kind: Any) -> Family | None:
         return _PYDANTIC
     is_plain = builtin_of(kind) is None and not issubclass(kind, BaseException)  # else it is more than its fields
     return _ATTRIBUTES if is_plain and (dataclasses.is_dataclass(kind) or hasattr(kind, "__attrs_attrs__")) else None
+
+
+@_remembered
+def splitter_of(kind: Any) -> Splitter:
+    """Return the splitter of a class that has a family."""
+    family = family_of(kind)
+    assert family is not None
+    return family.splitter(kind)
+
+
+@_remembered
+def builder_of(kind: Any) -> Builder:
+    """Return the builder of a class. Raises Misfit if the class has no family."""
+    family = family_of(kind)
+    if family is None:
+        raise Misfit(("", f"{kind.__name__} is no data class any more"))
+    return family.builder(kind)
 
 
 def _base_model() -> Any:

@@ -26,7 +26,7 @@ from typing import Any, NoReturn, Self
 
 import msgspec
 
-from agentraft_ray._values.instances import OF_TEXT, Misfit, family_of, is_data_class, is_url, python_scalar
+from agentraft_ray._values.instances import OF_TEXT, Misfit, builder_of, family_of, is_data_class, is_url, python_scalar
 from agentraft_ray.checkpoint._codec import Codec
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.pipeline import StepContext
@@ -619,7 +619,7 @@ def _blank(kind: Any, maxlen: int | None) -> Any:
     """Return an empty instance without running the class's constructor."""
     family = family_of(kind)
     if family is not None and issubclass(kind, msgspec.Struct):
-        return family.together(kind, dict.fromkeys(family.names(kind)), [])
+        return builder_of(kind)(dict.fromkeys(family.names(kind)), ())
     base: Any = next(one for one in kind.__mro__ if one.__module__ in {"builtins", "collections", "types"})
     value = base.__new__(kind)
     if isinstance(value, deque):

@@ -14,6 +14,7 @@ import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain
+from operator import itemgetter
 from typing import Any, Protocol
 
 import msgspec
@@ -21,8 +22,8 @@ from msgspec.msgpack import Ext
 
 from agentraft_ray._values.instances import (
     OF_TEXT,
-    Family,
     Misfit,
+    builder_of,
     builtin_of,
     builtin_value,
     extended,
@@ -31,6 +32,7 @@ from agentraft_ray._values.instances import (
     json_value,
     kept_as,
     python_scalar,
+    splitter_of,
 )
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.errors import LogCorrupted, OutputNotEncodable
@@ -58,10 +60,12 @@ _PATH_CHARS_MAX = 200
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _JSON_LIKE = _SCALARS | {list, dict}
 _KEYS = frozenset({str, int})
+_UNCHECKED = _SCALARS - _KEYS  # a string may hold a lone surrogate, and an integer may not fit 64 bits
 _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
 
 # The extension types. A number never changes its meaning: logs live longer than releases.
 _TUPLE, _SET, _FROZENSET, _PAIRS, _TEXT, _MOMENT, _DURATION, _INSTANCE, _MEMBER, _EXTENDED, _COLLECTION = range(1, 12)
+_OF_CLASSES = frozenset({_INSTANCE, _MEMBER, _EXTENDED})
 
 _KINDS = dict(
     enumerate(("tuple", "set", "frozenset", "pairs", "text", "moment", "duration", "instance", "member", "extended", "collection"), 1)
@@ -157,49 +161,70 @@ class Codec:
         if kind in _COLLECTIONS:
             return Ext(_COLLECTION, _write([_COLLECTIONS[kind], self._collected(value, depth)]))
         if kind is set or kind is frozenset:
-            items = sorted(map(_write, self._items(value, depth, "{}")))  # the same bytes for the same set
+            items = sorted(map(_write, self._items(value, depth, "{{{}}}".format)))  # the same bytes for the same set
             return Ext(_SET if kind is set else _FROZENSET, _write([msgspec.Raw(item) for item in items]))
         return self._special(value, kind, depth)
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
         name = None if self._classes is None else self._classes.name_of(kind)
-        if isinstance(value, enum.Enum):
+        if issubclass(kind, enum.Enum):
             inner = self._tree(value.value, depth + 1)
             return inner if name is None else Ext(_MEMBER, _write([name, value.name, inner]))
-        family = family_of(kind)
-        if family is not None:
-            return self._instance(value, family, name, depth + 1)
+        if family_of(kind) is not None:
+            return self._instance(value, kind, name, depth + 1)
         if builtin_of(kind) is None:
             return _standard(value, kind)
         inner = self._tree(builtin_value(value), depth)
-        attributes = [] if name is None else self._items([dict(vars(value))], depth, "") if getattr(value, "__dict__", None) else []
+        attributes = [self._tree(dict(vars(value)), depth + 1)] if name is not None and getattr(value, "__dict__", None) else []
         return inner if name is None else Ext(_EXTENDED, _write([name, inner, *attributes]))
 
-    def _instance(self, value: Any, family: Family, name: str | None, depth: int) -> Any:
+    def _instance(self, value: Any, kind: type, name: str | None, depth: int) -> Any:
         try:
-            fields, rest = family.apart(value)
+            fields, rest = splitter_of(kind)(value)
         except (TypeError, ValueError, AttributeError, RecursionError) as error:
             raise _Refused(f"cannot be taken apart ({type(error).__name__}: {error}): return plain data") from None
         if name is None and isinstance(value, tuple):
             return self._tree(tuple(fields.values()), depth)
-        written = {field: self._part(item, depth, f".{field}") for field, item in fields.items()}
-        return written if name is None else Ext(_INSTANCE, _write([name, written, *self._items(rest, depth, "")]))
+        self._convert(fields, fields.items(), depth, _field_place)
+        if name is None:
+            return fields
+        if rest and type(rest[-1]) is dict:
+            rest[-1] = self._tree(rest[-1], depth + 1)
+        return Ext(_INSTANCE, _write([name, fields, *rest]))
 
-    def _items(self, items: Iterable[Any], depth: int, place: str = "[]") -> list[Any]:
-        opening, closing = place[:1], place[1:]
-        return [self._part(item, depth, f"{opening}{position}{closing}" if place else "") for position, item in enumerate(items)]
+    def _items(self, items: Iterable[Any], depth: int, place: Callable[[Any], str] = "[{}]".format) -> list[Any]:
+        written = list(items)
+        self._convert(written, enumerate(written), depth, place)
+        return written
 
     def _mapping(self, value: dict[Any, Any], depth: int, *, has_order: bool = False) -> Any:
+        written = value.copy()
         if self._sort_keys and not has_order:
-            value = dict(sorted(value.items(), key=lambda pair: _write(self._part(pair[0], depth, f"[key {pair[0]!r:.50}]"))))
-        if set(map(type, value)) <= _KEYS and all(type(key) is str or _INT_MIN <= key <= _INT_MAX for key in value):
-            for key in value:
-                _scalar(key)
-            return {key: self._part(item, depth, f'["{key}"]' if type(key) is str else f"[{key}]") for key, item in value.items()}
-        pairs: list[Any] = []
-        for key, item in value.items():
-            pairs += (self._part(key, depth, f"[key {key!r:.50}]"), self._part(item, depth, f"[{key!r:.50}]"))
-        return Ext(_PAIRS, _write(pairs))
+            keys = self._keys(written, depth)
+            written = dict(pair for _, pair in sorted(zip(map(_write, keys), written.items(), strict=True), key=itemgetter(0)))
+        if all(_is_plain_key(key) for key in written if type(key) is not str or not key.isascii()):
+            self._convert(written, written.items(), depth, _item_place)
+            return written
+        items = self._items(written.values(), depth, lambda position: f"[{list(written)[position]!r:.50}]")
+        return Ext(_PAIRS, _write(list(chain.from_iterable(zip(self._keys(written, depth), items, strict=True)))))
+
+    def _keys(self, value: dict[Any, Any], depth: int) -> list[Any]:
+        return self._items(value, depth, lambda position: f"[key {list(value)[position]!r:.50}]")
+
+    def _convert(self, container: Any, entries: Iterable[tuple[Any, Any]], depth: int, place: Callable[[Any], str]) -> None:
+        """Replace the items of a list or dict that msgpack cannot write as they are.
+
+        `entries` are the container's keys and items. `place` formats a key, and is called only for an error.
+        """
+        for key, item in entries:
+            kind = type(item)
+            if item.isascii() if kind is str else _INT_MIN <= item <= _INT_MAX if kind is int else kind in _UNCHECKED:
+                continue
+            try:
+                container[key] = self._tree(item, depth + 1)
+            except _Refused as refused:
+                refused.path = place(key) + refused.path
+                raise
 
     def _collected(self, value: Any, depth: int) -> Any:
         if isinstance(value, dict):
@@ -207,24 +232,15 @@ class Codec:
             return [getattr(value.default_factory, "__name__", ""), content] if isinstance(value, defaultdict) else content
         return bytes(value) if isinstance(value, bytearray) else [value.maxlen, self._items(value, depth)]
 
-    def _part(self, item: Any, depth: int, place: str) -> Any:
-        try:
-            return self._tree(item, depth + 1)
-        except _Refused as refused:
-            refused.path = place + refused.path
-            raise
-
     # --- reading -------------------------------------------------------------------------------------------------------------
 
     def _restored(self, code: int, data: memoryview) -> Any:
         content = self._read(data)
-        match code:
-            case _ if code in _SIMPLE:
-                return _SIMPLE[code](content)
-            case _ if code in {_INSTANCE, _MEMBER, _EXTENDED}:
-                return self._of_a_class(code, *content)
-            case _:
-                raise ValueError(f"extension type {code} is unknown to this release")
+        if code in _OF_CLASSES:
+            return self._of_a_class(code, *content)
+        if code not in _SIMPLE:
+            raise ValueError(f"extension type {code} is unknown to this release")
+        return _SIMPLE[code](content)
 
     def _of_a_class(self, code: int, name: str, content: Any, *rest: Any) -> Any:
         kind = None if self._classes is None else self._classes.find(name)
@@ -234,12 +250,7 @@ class Codec:
             return content if kind is None else extended(kind, content, *rest)
         if code == _MEMBER:
             return rest[0] if kind is None else _member(kind, content, rest[0])
-        if kind is None:
-            return content
-        family = family_of(kind)
-        if family is None:
-            raise Misfit(("", f"{name} is no data class any more"))
-        return family.together(kind, content, list(rest))
+        return content if kind is None else builder_of(kind)(content, rest)
 
 
 def encode_output(value: Any, wanted: Any = None) -> bytes:
@@ -335,6 +346,18 @@ def _scalar(value: Any) -> Any:
         except UnicodeEncodeError:
             raise _Refused("contains a lone surrogate, which is no text: decode the bytes with errors='replace'") from None
     return value
+
+
+def _is_plain_key(key: Any) -> bool:
+    """Return True if msgpack can write this key of a dict as it is."""
+    return type(key) in _KEYS and _scalar(key) is key
+
+
+_field_place = ".{}".format
+
+
+def _item_place(key: str | int) -> str:
+    return f'["{key}"]' if type(key) is str else f"[{key}]"
 
 
 def _member(kind: Any, name: str | None, value: Any) -> Any:

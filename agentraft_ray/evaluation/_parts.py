@@ -13,7 +13,7 @@ from typing import Any
 
 from agentraft_ray._values.annotations import UNIONS, bare, field_types, is_typed_dict
 from agentraft_ray._values.fitting import Fitting
-from agentraft_ray._values.instances import Family, Misfit, family_of
+from agentraft_ray._values.instances import Family, Misfit, builder_of, family_of, splitter_of
 
 __all__ = ["Part", "alternatives", "fields_of", "parse_json", "parts_of", "with_fields"]
 
@@ -100,7 +100,7 @@ def fields_of(value: Any) -> Mapping[Any, Any]:
     if isinstance(value, dict):
         return value
     family = None if isinstance(value, enum.Enum) else _family_of(value.__class__)
-    return {} if family is None else family.apart(value)[0]
+    return {} if family is None else splitter_of(type(value))(value)[0]
 
 
 def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
@@ -117,8 +117,8 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
     kind = type(value)
     family = _family_of(kind)
     assert family is not None
-    fields, rest = family.apart(value)
-    changed = family.together(kind, {**fields, **changes}, rest)
+    fields, rest = splitter_of(type(value))(value)
+    changed = builder_of(kind)({**fields, **changes}, rest)
     if not _matches_annotations(changed) and _matches_annotations(value):
         raise Misfit(("", "does not match its annotations"))
     if (original := _construct(family, kind, fields)) is None:
@@ -126,7 +126,7 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
     if (constructed := _construct(family, kind, {**fields, **changes})) is None:
         raise Misfit(("", "is rejected by its constructor"))
     # The constructor also updates derived fields, but one that converts its arguments would convert them a second time.
-    return constructed if family.apart(original)[0] == fields else changed
+    return constructed if splitter_of(type(original))(original)[0] == fields else changed
 
 
 def _with_field(value: Any, key: Any, new: Any) -> Any:

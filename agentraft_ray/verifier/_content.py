@@ -3,21 +3,39 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import math
 import re
 import unicodedata
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any
 
 import msgspec
 
 from agentraft_ray._values.instances import json_like
 
-__all__ = ["composed", "data_of", "fields_of", "leaves", "normalised", "pieces", "plain", "render", "strict_json", "structured", "windows"]
+__all__ = [
+    "composed",
+    "data_of",
+    "fields_of",
+    "leaves",
+    "normalised",
+    "pieces",
+    "plain",
+    "render",
+    "strict_json",
+    "structured",
+    "texts_in",
+    "windows",
+]
 
 _QUOTES = str.maketrans({"“": '"', "”": '"', "„": '"', "«": '"', "»": '"', "‘": "'", "’": "'", "‚": "'", "‐": "-", "‑": "-"})
 _HYPHENS = str.maketrans("‐‑", "--")
+_ATOMS = (type(None), str, bytes, bool, int, float)
+_WITHOUT_TEXT = frozenset(_ATOMS) - {str}
+
+_FieldReader = Callable[[Any], Mapping[Any, Any]]
 
 
 def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
@@ -45,9 +63,38 @@ def leaves(value: Any, *, keys: bool = False) -> Iterator[tuple[str, Any]]:
         stack.extend((child_place, child, False) for child_place, _, child in reversed(children))
 
 
+def texts_in(value: Any) -> set[str]:
+    """Return the distinct strings among the `leaves` of `value`, without computing their places."""
+    texts: set[str] = set()
+    seen: dict[int, Any] = {}  # holds the containers, so that no id is reused
+    waiting: list[Iterable[Any]] = [(value,)]
+    while waiting:
+        for item in waiting.pop():
+            kind = type(item)
+            if kind is str:
+                texts.add(item)
+            elif kind not in _WITHOUT_TEXT and id(item) not in seen:
+                seen[id(item)] = item
+                waiting.append(_item_reader(kind)(item))
+    return texts
+
+
+@functools.lru_cache(maxsize=4096)
+def _item_reader(kind: Any) -> Callable[[Any], Iterable[Any]]:
+    """Return the function that lists the contents of an instance of this class."""
+    if issubclass(kind, _ATOMS):
+        return (lambda item: (str.__str__(item),)) if issubclass(kind, str) else lambda _: ()
+    if kind is dict:
+        return dict.values
+    read = _field_reader(kind) or _record_reader(kind)
+    if read is not None:
+        return lambda item: read(item).values()
+    return iter if issubclass(kind, (list, tuple, Set)) else lambda _: ()
+
+
 def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
     """(place, key or None, child) of a container, None for a leaf."""
-    if item is None or isinstance(item, (str, bytes, bool, int, float)):
+    if isinstance(item, _ATOMS):
         return None
     fields = fields_of(item)
     if fields is not None:
@@ -60,28 +107,45 @@ def _children(place: str, item: Any) -> list[tuple[str, Any, Any]] | None:
 
 def fields_of(item: Any) -> Mapping[Any, Any] | None:
     """The contents of a mapping, or the fields of a model of any kind by name; None for anything else."""
-    fields = _fields(item)
-    if fields is not None:
-        return fields
-    # Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are bound to what `render` prints.
-    if isinstance(item, tuple):
-        names = getattr(type(item), "_fields", ())
-    else:
-        names = tuple(one.name for one in getattr(type(item), "__attrs_attrs__", ()))
-    return {name: getattr(item, name, None) for name in names} if names else None
+    kind: Any = type(item)
+    read = _field_reader(kind) or _record_reader(kind)
+    return None if read is None else read(item)
+
+
+@functools.lru_cache(maxsize=4096)
+def _record_reader(kind: Any) -> _FieldReader | None:
+    """Named tuples and attrs classes. Not in `_fields`, as certificates of classifying models are bound to what `render` prints."""
+    names = getattr(kind, "_fields", ()) if issubclass(kind, tuple) else [one.name for one in getattr(kind, "__attrs_attrs__", ())]
+    return _attribute_reader(names) if names else None
+
+
+def _attribute_reader(names: Sequence[str]) -> _FieldReader:
+    return lambda item: {name: getattr(item, name, None) for name in names}
 
 
 def _fields(item: Any) -> Mapping[Any, Any] | None:
-    if isinstance(item, Mapping):
-        return item
-    if isinstance(item, msgspec.Struct):
-        return msgspec.structs.asdict(item)
-    if dataclasses.is_dataclass(item) and not isinstance(item, type):
-        return {field.name: getattr(item, field.name, None) for field in dataclasses.fields(item)}
+    kind: Any = type(item)
+    read = _field_reader(kind)
+    return None if read is None else read(item)
+
+
+@functools.lru_cache(maxsize=4096)
+def _field_reader(kind: Any) -> _FieldReader | None:
+    if issubclass(kind, Mapping):
+        return lambda item: item
+    if issubclass(kind, msgspec.Struct):
+        return msgspec.structs.asdict
+    if dataclasses.is_dataclass(kind):
+        return _attribute_reader([field.name for field in dataclasses.fields(kind)])
     # Pydantic models, without importing pydantic.
-    if hasattr(type(item), "model_fields") and isinstance(getattr(item, "__dict__", None), dict):
-        return {**vars(item), **(getattr(item, "__pydantic_extra__", None) or {})}
+    if hasattr(kind, "model_fields") and kind.__dictoffset__ and not issubclass(kind, type):
+        return _model_fields
     return None
+
+
+def _model_fields(item: Any) -> Mapping[Any, Any]:
+    extra = getattr(item, "__pydantic_extra__", None)
+    return item.__dict__ | extra if extra else item.__dict__.copy()  # type: ignore[no-any-return]
 
 
 def plain(value: Any) -> Any:

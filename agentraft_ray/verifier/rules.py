@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier._content import leaves, pieces, render, structured
+from agentraft_ray.verifier._content import leaves, pieces, render, structured, texts_in
 from agentraft_ray.verifier._quoting import escaped, evidence_line, quoted
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
 
@@ -173,11 +173,13 @@ def failure_in(request: VerifyInput) -> _Failure | None:
         return _failed_head(output, request) or _remnant(output, request)
     if _is_error_object(output):
         return None if _ABOUT_ERRORS.search(_goals(request)) else _Failure("an error object")
-    for place, leaf in leaves(output):
-        if isinstance(leaf, str) and not _FIELD_OF_ERRORS.search(place.rpartition(".")[2]) and not _LABEL.fullmatch(leaf):
-            found = _failed_head(leaf, request, is_all=False)
-            if found:
-                return _Failure(f"{found.what} at {escaped(place)}", found.value)
+    failures = {
+        text: found for text in texts_in(output) if (found := _failed_head(text, request, is_all=False)) and not _LABEL.fullmatch(text)
+    }
+    for place, leaf in leaves(output) if failures else ():
+        found = failures.get(str.__str__(leaf)) if isinstance(leaf, str) else None
+        if found and not _FIELD_OF_ERRORS.search(place.rpartition(".")[2]):
+            return _Failure(f"{found.what} at {escaped(place)}", found.value)
     return None
 
 
@@ -262,9 +264,12 @@ def _is_error_object(data: Any) -> bool:
     """Whether it is an object by which a service reports its failure, and has no result."""
     if not isinstance(data, Mapping):
         return False
-    fields = {re.sub(r"[\W_]", "", str(key)).casefold(): value for key, value in data.items()}
-    if not fields.keys() <= _ERROR_FIELDS | _BESIDE_ERRORS:
-        return False
+    fields = {}
+    for key, value in data.items():
+        name = re.sub(r"[\W_]", "", str(key)).casefold()
+        if name not in _ERROR_FIELDS and name not in _BESIDE_ERRORS:
+            return False
+        fields[name] = value
     status = str(fields.get("statuscode", fields.get("status", "")))
     said = fields.get("message", fields.get("detail")) if fields.keys() <= {"message", "detail", "code"} else None
     return (
