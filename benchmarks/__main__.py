@@ -21,6 +21,7 @@ PROGRAMS = {
     "long-agent": "Does the cost of a turn stay constant as an agent runs longer?",
     "idle": "How much CPU does an idle cluster use?",
     "rate-limits": "Does a rate limit hold across workers, and is it used in full?",
+    "soak": "Does any process keep growing under a steady load?",
     "verifiers": "How well and how fast are outputs judged?",
     "actions": "Which failed runs and wrong writes of real agents are caught?",
 }
@@ -31,6 +32,7 @@ _EXTRAS = {
     "chaos": ("cluster",),
     "idle": ("bench", "cluster"),
     "rate-limits": ("cluster", "openai"),
+    "soak": ("bench", "cluster"),
     "verifiers": ("bench", "grounding"),
     "actions": ("grounding",),
 }

@@ -1,0 +1,1 @@
+"""Does any process of a cluster keep growing under a steady load?"""
