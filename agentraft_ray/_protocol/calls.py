@@ -37,39 +37,52 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
-    """Record the calls of a running step, and acknowledge them after the append."""
+    """Record the calls of a running step, and acknowledge them after the append.
+
+    Only the last event of a message may begin something, except that a message may end with the starts of several child runs.
+    """
     sequence, earlier = attempt.acknowledged.get(event.call.number, (-1, None))
     if earlier is not None and event.sequence <= sequence:  # the message was delivered twice
         run.command(replace(earlier, number=event.number))
         return
     reply, cost, short = CallAcknowledged(event.number), event.cost, budget.used_up(run, attempt)
+    children: list[CallAcknowledged] = []
     for made in event.made:
         if made.stage == "began":
             if short is not None or made.kind == "call":  # a plain call only checks the budget and reads the trace
                 break
             known = _already_begun(run, attempt, made, reply) or _held_by_guard(run, attempt, event.call.number, made, reply)
+            if made.kind == "run":
+                children.append(replace(known or reply, used=run.state.children.get(made.name)))
             if known is not None:
-                reply = known
+                reply = reply if children else known
                 continue
-        _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, made), cost)
-        attempt.cost, attempt.booked, cost = attempt.cost + cost, attempt.booked + cost, FREE
-        if made.kind == "effect" and made.stage == "began":
-            path = None if made.check is None else made.path
-            run.running_effects[made.id] = RunningEffect(event.call.number, attempt.step, attempt.lineage, attempt.number, None, path)
-        elif attempt.away_since and made.stage == "ended" and made.error is None:
-            outage.ended(run, attempt)
+        _record_live(run, attempt, event.call.number, made, cost)
+        cost = FREE
     attempt.cost = attempt.cost + cost
     if short is not None:
         budget.fail(run, attempt.step, *short)
         reply = replace(reply, is_abandoned=True)
-    elif made.kind == "run" and made.stage == "began":
-        reply = replace(reply, budget=budget.share(run, attempt), used=run.state.children.get(made.name, FREE))
+    elif children:
+        share = budget.share(run, attempt)
+        reply = replace(children.pop(), budget=share, earlier=tuple([replace(one, budget=share) for one in children]))
     elif made.kind == "call" and made.stage == "began":
         reply = replace(reply, trace=run.state.trace_of(attempt.step, attempt.calls[event.call.number]).positions)
     if short is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
+
+
+def _record_live(run: Run, attempt: Attempt, call: int, made: InnerCall, cost: Cost) -> None:
+    """Record an event of an open attempt, with the cost since its previous record."""
+    _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, made), cost)
+    attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
+    if made.kind == "effect" and made.stage == "began":
+        path = None if made.check is None else made.path
+        run.running_effects[made.id] = RunningEffect(call, attempt.step, attempt.lineage, attempt.number, None, path)
+    elif attempt.away_since and made.stage == "ended" and made.error is None:
+        outage.ended(run, attempt)
 
 
 def _already_begun(run: Run, attempt: Attempt, made: InnerCall, reply: CallAcknowledged) -> CallAcknowledged | None:

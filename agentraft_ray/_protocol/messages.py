@@ -304,11 +304,12 @@ class CallAcknowledged(_Event, frozen=True):
         is_running: Whether another step or an earlier attempt is still running that effect, or another guarded effect of this step.
         answer: The answer to a question, if there is one.
         budget: The budget for a child run, or None for no limit.
-        used: The cost of that child run that has already been charged.
+        used: The cost of that child run that has already been charged, or None if this run has not started that child before.
         is_abandoned: Whether the step must stop.
         is_budget_spent: Whether the step must report the start of its next call, because the run's budget may not allow it.
         trace: The log positions of the step's trace, in reply to the start of a plain call.
         needs_verdicts: Whether the effect has not begun because its guard must pass it first.
+        earlier: The replies to the child runs that the message starts before its last event.
     """
 
     number: int
@@ -317,11 +318,12 @@ class CallAcknowledged(_Event, frozen=True):
     is_running: bool = False
     answer: str | None = None
     budget: BudgetSpec | None = None
-    used: Cost = FREE
+    used: Cost | None = None
     is_abandoned: bool = False
     is_budget_spent: bool = False
     trace: tuple[int, ...] = ()
     needs_verdicts: bool = False
+    earlier: tuple[CallAcknowledged, ...] = ()
 
 
 class CancelAttempt(_Event, frozen=True):

@@ -10,7 +10,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import digest_of_parts
@@ -23,7 +23,7 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["ChildDefinitions", "ChildRuns", "child_id", "fingerprint_of_child"]
+__all__ = ["ChildDefinitions", "ChildMode", "ChildRuns", "child_id", "fingerprint_of_child"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -35,6 +35,14 @@ _MAX_DEFINITIONS = 10_000
 _MAX_IDLE_COORDINATORS = 16  # a step that builds its child's pipeline needs a new coordinator each time
 _MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a script
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
+
+ChildMode = Literal["start", "resume", "retry"]
+"""What the parent's log knows of a child run.
+
+"start": it is new, so it is submitted without reading the store first. "resume": it may exist.
+"retry": it may exist, and is retried if it has failed. A child that was cancelled with its parent
+is retried in both cases.
+"""
 
 
 class _Coordinator(Protocol):
@@ -85,7 +93,7 @@ class ChildRuns:
         self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str, *, retries: bool) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, parent: str, mode: ChildMode) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
         If this call is cancelled, the child continues unless its parent has ended.
@@ -93,7 +101,7 @@ class ChildRuns:
         Args:
             budget: The limits from now on, if the child is started or retried.
             parent: The id of the parent run.
-            retries: Whether to retry a child that has already failed. One that was cancelled with its parent is always retried.
+            mode: See `ChildMode`.
         """
         wrapped = self._wrapped(pipeline)
         wrapped.users += 1
@@ -103,7 +111,7 @@ class ChildRuns:
             wrapped.users -= 1
         work = self._running.get(run_id)
         if work is None or work.done():
-            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, retries))
+            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, mode))
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
         try:
@@ -148,23 +156,28 @@ class ChildRuns:
             work.exception()  # its caller may have been cancelled
 
 
-async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, retries: bool) -> RunResult:
+async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
     """Run a child until it finishes or waits. A lost store or coordinator is waited out."""
     while True:
-        try:
-            result = await coordinator.result(run_id)
-        except RunNotFound:
+        result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
+        if result is None:
             result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
         else:
-            if result.status in ("failed", "cancelled") and (retries or result.error_fields.get("by_parent")):
+            if result.status in ("failed", "cancelled") and (mode == "retry" or result.error_fields.get("by_parent")):
                 await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
             elif result.status not in ("running", "waiting"):
                 return result
             result = await coordinator.resume(run_id)
         if result.status not in ("running", "waiting") or (result.is_parked and all(wait.kind != "drained" for wait in result.waits)):
             return result
-        retries = False
+        mode = "resume"
         await asyncio.sleep(_POLL_S)
+
+
+async def _result_if_exists(coordinator: _Coordinator, run_id: str) -> RunResult | None:
+    with contextlib.suppress(RunNotFound):
+        return await coordinator.result(run_id)
+    return None
 
 
 async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run_id: str, parent: str) -> None:

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     CallRecorded,
 )
-from agentraft_ray._runtime.child_runs import ChildRuns
+from agentraft_ray._runtime.child_runs import ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._runtime.journal.interception import current_interceptor
 from agentraft_ray._runtime.judging import RunningVerdict, judge
@@ -108,9 +108,9 @@ class LocalRecorder:
         """See `Recorder`."""
         return await self._run.outputs.fetch_call(position)
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
         """See `Recorder`."""
-        return await self._run.hosted.children.run(pipeline, task, run_id, budget, self._run.run_id, retries=retries)
+        return await self._run.hosted.children.run(pipeline, task, run_id, budget, self._run.run_id, mode)
 
 
 class LocalExecutor:

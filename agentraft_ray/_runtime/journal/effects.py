@@ -15,6 +15,7 @@ from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownEffect
 from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Question, Wait
+from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
 from agentraft_ray._runtime.journal.execution import Backoff, Execution, Pause
@@ -28,7 +29,7 @@ from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
-from agentraft_ray.taxonomy import Cost, FaultKind
+from agentraft_ray.taxonomy import FREE, Cost, FaultKind
 
 __all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "GuardedAction", "request_answer"]
 
@@ -342,16 +343,17 @@ class ChildCall(_RunOnce):
         await self.check_course()
         execution, bridge = self.execution, self.bridge
         reply = await bridge.on_host(execution.request(self.event("began")))
-        retries = True
+        # A fork shares the ids of child runs with its origin.
+        mode: ChildMode = "start" if reply.used is None and not execution.host.ctx.keys_of else "retry"
         if reply.position >= 0:
             record = await bridge.on_host(execution.read(reply.position))
             if reply.is_over:
                 return await self.reuse(record)
-            retries = record.attempt != execution.host.ctx.attempt  # otherwise this attempt has yet to see how the child ended
+            mode = "resume" if record.attempt == execution.host.ctx.attempt else "retry"  # an attempt must see how its child ended
             reply = await bridge.on_host(execution.request(self.event("began", restarts=reply.position)))
-        self._used = reply.used
+        self._used = reply.used or FREE
         try:
-            result = await bridge.on_host(self._run_child(reply, retries=retries))
+            result = await bridge.on_host(self._run_child(reply, mode))
             result.raise_for_error()
             outcome = CallOutcome(self.encode(result.output))
         except AgentRaftError as error:
@@ -359,21 +361,21 @@ class ChildCall(_RunOnce):
         await self.deliver(self.event("ended" if outcome.error is None else "void", outcome, used=self._used))
         return outcome
 
-    async def _run_child(self, reply: CallAcknowledged, *, retries: bool) -> RunResult:
+    async def _run_child(self, reply: CallAcknowledged, mode: ChildMode) -> RunResult:
         """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
         execution, run_id = self.execution, self.spec.name
         pipeline = self._pipeline if execution.interceptor is None else execution.interceptor.child(self._pipeline)
         token = agent_step.set(None)
         intercepted = current_interceptor.set(execution.interceptor)  # the calling thread may lack the step's context
         try:
-            result = await execution.recorder.run(pipeline, self._task, run_id, reply.budget, retries=retries)
+            result = await execution.recorder.run(pipeline, self._task, run_id, reply.budget, mode)
         finally:
             current_interceptor.reset(intercepted)
             agent_step.reset(token)
         if result.is_parked:
             waits = tuple(Wait(wait.kind, f"child run {run_id}: {wait.detail}") for wait in result.waits)
             await execution.wait_outside(self.scope, Pause(children=waits, children_due=result.resume_at))
-        new, self._used = result.cost.less(reply.used), result.cost
+        new, self._used = result.cost.less(self._used), result.cost
         self.charge(new, self.scope)
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()

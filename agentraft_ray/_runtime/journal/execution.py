@@ -18,6 +18,7 @@ from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
 from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Replay, ReplayEntry
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
+from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
 from agentraft_ray._runtime.journal.delivery import DeliveryOrder
@@ -39,6 +40,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _SUSPEND_DELAY_S = 0.02  # lets step code make its next call, so that a human sees parallel questions together
 _BUSY_IDLE_FACTOR = 15  # the idle limit is this much longer while a call is running, since that call may still request the entry
+_MAX_STARTS = 64  # of child runs, in one message
 _READ_TRACE = InnerCall(b"", "call", "began", "", b"")
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
@@ -52,7 +54,7 @@ class Recorder(Protocol):
     async def recorded(self, position: int) -> CallRecorded | None:
         """Return the record at a log position, including its output. Return None if the attempt was abandoned."""
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 
 
@@ -98,6 +100,12 @@ class _Write:
     event: InnerCall
     done: asyncio.Future[None]
     reply: CallAcknowledged | None = None
+
+
+def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
+    """Return True if an event can join a message. A start needs its own reply, which only child runs get before the last event."""
+    last = batch[-1].event
+    return last.stage != "began" or (last.kind == event.kind == "run" and event.stage == "began" and len(batch) < _MAX_STARTS)
 
 
 class Execution:
@@ -369,7 +377,7 @@ class Execution:
         try:
             while self._queue:
                 batch = [self._queue.popleft()]
-                while self._queue and batch[-1].event.stage != "began":
+                while self._queue and _may_extend(batch, self._queue[0].event):
                     batch.append(self._queue.popleft())
                 self._sequence += 1
                 events = tuple(write.event for write in batch)
@@ -379,8 +387,9 @@ class Execution:
                     self.abort(error)
                     reply = None
                 self.is_budget_spent = reply is not None and reply.is_budget_spent
-                for write in batch:
-                    self._acknowledge(write, None if reply is None or reply.is_abandoned else reply)
+                replies = [None] if reply is None or reply.is_abandoned else [*reply.earlier, reply]
+                for write, own in zip(batch, replies[-1:] * (len(batch) - len(replies)) + replies, strict=True):
+                    self._acknowledge(write, own)
         finally:
             self._writer = None
 

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import re
 import weakref
+from typing import Any
 
 import pytest
 
@@ -222,3 +223,50 @@ async def test_parent_continues_after_its_wake_was_lost(repair: str) -> None:
         else:
             await Client(store).answer(target, "oak", command_id="once")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "bought oak"
+
+
+async def test_new_children_start_together_without_reading_the_store() -> None:
+    class Counting(InMemoryCheckpointStore):
+        reads = parent_appends = 0
+
+        async def read(self, *arguments: Any) -> list[bytes]:  # type: ignore[override]
+            self.reads += arguments[0] != TASK.id
+            return await super().read(*arguments)
+
+        def append_now(self, entries: Any) -> Any:
+            self.parent_appends += any(entry.run_id == TASK.id for entry in entries)
+            return super().append_now(entries)
+
+    async def echo(ctx: StepContext) -> str:
+        return ctx.task.goal
+
+    async def fan_out(ctx: StepContext) -> list[str]:
+        return await asyncio.gather(*(ctx.run(child, Task(goal)) for goal in goals))
+
+    store, child, goals = Counting(), Pipeline([echo]), [f"part {number}" for number in range(70)]
+    async with coordinator_for(fan_out, store=store) as coordinator:
+        assert (await coordinator.run(TASK)).output == goals
+        assert store.reads == 0
+        assert store.parent_appends < len(goals) / 2
+
+
+async def test_children_that_start_together_get_their_own_replies() -> None:
+    ran: list[str] = []
+
+    async def work(ctx: StepContext) -> str:
+        ran.append(ctx.task.goal)
+        if ran.count("flaky") == 1 and ctx.task.goal == "flaky":
+            raise ValueError("not yet")
+        return ctx.task.goal
+
+    async def fan_out(ctx: StepContext) -> list[str]:
+        goals = ["done", "flaky", "new"][: 2 + ctx.attempt]
+        results = await asyncio.gather(*(ctx.run(child, Task(goal)) for goal in goals), return_exceptions=True)
+        if isinstance(results[1], Exception):
+            raise RuntimeError("a child has failed") from results[1]
+        return list(map(str, results))
+
+    child = Pipeline([Step("work", work, max_retries=0, max_errors=0)])
+    async with coordinator_for(fan_out) as coordinator:
+        assert (await coordinator.run(TASK)).output == ["done", "flaky", "new"]
+    assert sorted(ran) == ["done", "flaky", "flaky", "new"]
