@@ -6,7 +6,7 @@ import asyncio
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
@@ -29,6 +29,7 @@ from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Loaded, Reply, Returning, StepRequest, decode, encode
 from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
+from agentraft_ray.actors.rpc.run_cache import CachedRun
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
@@ -197,12 +198,13 @@ class LoggedRuns:
 
 
 class LoggedOutputs:
-    """The committed outputs of one run, for one step or verdict. The log is read up to its end once, at the first access."""
+    """The committed outputs of one run, for one step or verdict. The log is read up to its end once, when an output is not cached."""
 
-    __slots__ = ("_current", "_run_id", "_runs", "_types", "plan")
+    __slots__ = ("_cached", "_current", "_run_id", "_runs", "_types", "plan")
 
-    def __init__(self, run_id: str, plan: Plan, types: Sequence[Any], runs: LoggedRuns) -> None:
-        """`types` as for `RunOutputs`."""
+    def __init__(self, run_id: str, plan: Plan, types: Sequence[Any], runs: LoggedRuns, cached: Mapping[int, bytes] | None = None) -> None:
+        """`types` as for `RunOutputs`. `cached` holds encoded outputs by step."""
+        self._cached = cached
         self.plan = plan
         self._run_id = run_id
         self._types = types
@@ -223,7 +225,8 @@ class LoggedOutputs:
 
     def data(self, step: int) -> bytes:
         """The encoded bytes of a committed output. Raises LogCorrupted, StoreUnavailable."""
-        return self._read().data(step)
+        data = None if self._cached is None else self._cached.get(step)
+        return self._read().data(step) if data is None else data
 
     @property
     def calls(self) -> CallReader:
@@ -253,16 +256,20 @@ def _missing(run_id: str) -> LogCorrupted:
 
 
 class Request(Job):
-    """A client's request in progress at `actor`. `ask` is its message, `definition` what this process needs for it."""
+    """A client's request in progress at `actor`. `ask` is its message, `definition` what this process needs for it.
 
-    __slots__ = ("actor", "ask", "client_queue", "definition")
+    `cached` is the cache entry of its run, if it has one.
+    """
 
-    def __init__(self, actor: Any, client_queue: ClientQueue[Request], ask: Any, definition: Any) -> None:
+    __slots__ = ("actor", "ask", "cached", "client_queue", "definition")
+
+    def __init__(self, actor: Any, client_queue: ClientQueue[Request], ask: Any, definition: Any, cached: CachedRun | None) -> None:
         Job.__init__(self, is_batch=is_batch_run(ask.run_id))
         self.actor = actor
         self.client_queue = client_queue
         self.ask = ask
         self.definition = definition
+        self.cached = cached
 
     def answered(self, answer: Reply) -> None:
         """See `Job`."""
@@ -355,8 +362,9 @@ class RequestActor(ControlledActor):
         """Start a batch of requests, or return them."""
         accepts = not is_stale and self._accepts()
         for ask in asks:
+            cached = client_queue.cache.update(ask)  # also for a request that is returned: the client counts its data as sent
             if accepts:
-                self._admit(client_queue, ask)
+                self._admit(client_queue, ask if cached is None else cached.complete(ask), cached)
             else:
                 client_queue.put(Returning(ask.ticket))
         self._jobs.go()
@@ -365,7 +373,7 @@ class RequestActor(ControlledActor):
         """Whether this process takes new requests."""
         return not self._draining
 
-    def _admit(self, client_queue: ClientQueue[Request], ask: Any) -> None:
+    def _admit(self, client_queue: ClientQueue[Request], ask: Any, cached: CachedRun | None) -> None:
         ticket = ask.ticket
         if len(client_queue.open) >= REQUESTS_MAX:
             client_queue.put(Returning(ticket))
@@ -374,7 +382,7 @@ class RequestActor(ControlledActor):
         if definition is None:
             client_queue.put(DefinitionMissing(ticket))
             return
-        request = self.request_class(self, client_queue, ask, definition)
+        request = self.request_class(self, client_queue, ask, definition, cached)
         if client_queue.was_cancelled(ticket):
             client_queue.put(self._called_off(request))
             return
@@ -455,6 +463,7 @@ class RequestActor(ControlledActor):
     def _figures(self) -> Figures:
         jobs = self._jobs
         return {
+            "cached_bytes": self._server.cached_bytes,
             "clients": self._server.clients,
             "definitions": len(self._definitions),
             "done": jobs.done,
@@ -464,25 +473,30 @@ class RequestActor(ControlledActor):
 
     # --- stored data ----------------------------------------------------------------------------------------------
 
-    def _outputs(self, compiled: CompiledPipeline, run_id: str) -> LoggedOutputs:
-        """The committed outputs of a run, read from its log where they did not travel along."""
+    def _outputs(self, request: Request) -> LoggedOutputs:
+        """The committed outputs of a request's run, from the cache or else from the log."""
         if self._runs is None:
             cipher = NoCipher() if self._encryption_key is None else EncryptingCipher(self._encryption_key)
             self._runs = LoggedRuns(self._opened, cipher)
-        return LoggedOutputs(run_id, compiled.plan, compiled.output_types, self._runs)
+        compiled, cached = request.definition, None if request.cached is None else request.cached.committed
+        return LoggedOutputs(request.ask.run_id, compiled.plan, compiled.output_types, self._runs, cached)
 
     def _opened(self) -> RunStore:
         # Without a store there is nothing to read back, which is what an empty one says.
         return InMemoryCheckpointStore() if self._store is None else self._open_store(self._store)
 
-    async def _fetched(self, ask: Any, outputs: LoggedOutputs) -> tuple[TaskRecord, dict[int, bytes]]:
+    async def _fetched(self, request: Request, outputs: LoggedOutputs) -> tuple[TaskRecord, dict[int, bytes]]:
         """The task and the direct parents' outputs of a request, read from the store where they did not travel along."""
+        ask = request.ask
 
         def read() -> tuple[TaskRecord, dict[int, bytes]]:
             task = outputs.task() if ask.task is None else ask.task
             return task, {step: outputs.data(step) if data is None else data for step, data in ask.parents}
 
-        return await self._read(read)
+        task, parents = await self._read(read)
+        if request.cached is not None:
+            request.cached.task = task
+        return task, parents
 
     async def _read(self, read: Callable[[], T]) -> T:
         """Read from the store in a thread. Raises StoreUnavailable after some seconds: it may answer others, who can do the request."""

@@ -35,6 +35,7 @@ class LoadedPipeline(HostedPipeline):
         self.groups = tuple(
             group_of(step.num_cpus, step.num_gpus, dict(step.resources or {}), step.isolate) for step in self.compiled.pipeline.block
         )
+        self.isolated = tuple(bool(step.isolate) for step in self.compiled.pipeline.block)
 
 
 async def load_at_workers(hosted: LoadedPipeline, workers_of: Callable[[str], Sequence[Peer]], timings: Timings) -> Loaded:

@@ -9,15 +9,15 @@ from agentraft_ray._protocol.messages import AnyEvent, RunStep, StepReturned, Ve
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray.actors.pipelines import LoadedPipeline
-from agentraft_ray.actors.rpc.messages import Answered, Reply, StepRequest, VerdictRequest
+from agentraft_ray.actors.rpc.messages import Answered, Caching, Reply, StepRequest, VerdictRequest
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["LiveRun", "RemoteExecutor", "Requests"]
 
 
 _JUDGES_LOST_MAX = 3
-_TRAVELS_BYTES_MAX = 64 * 1024  # longer ones are read from the store on demand
-_TASK_BYTES_MAX = 16 * 1024
+_MAX_SENT_BYTES = 256 * 1024  # the receiver reads a larger task or output from the store
+_MIN_CACHED_BYTES = 1024  # of a task and the parents' outputs together; less is cheaper to send again
 _QUICK_S = 0.0002  # steps that take less are sent to one worker together; see decision 0033
 _UNKNOWN = Cost(0, None, 0.0)
 
@@ -30,6 +30,8 @@ class Requests(Protocol):
     def send(self, request: StepRequest | VerdictRequest, *, alone: bool = False, is_quick: bool = False) -> None: ...
 
     def cancel(self, ticket: int) -> bool: ...
+
+    def release(self, run_id: str) -> None: ...
 
 
 class RemoteExecutor:
@@ -45,16 +47,18 @@ class RemoteExecutor:
         self._judges = judges
         self._open: dict[int, tuple[LiveRun, RunStep | Verify, int]] = {}  # ticket -> (run, command, times that it was lost)
         self._last_ticket = 0
+        self._caching_pools: set[Requests] = set()
 
     # --- the port ------------------------------------------------------------------------------------------------------------
 
     def run_step(self, run: LiveRun, command: RunStep) -> None:
         """See `Executor`."""
         hosted, trace = run.hosted, "" if run.trace is None else run.trace.dispatched(command)
-        task, parents = _inputs(run, command.step)
-        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, task, parents, trace)
         place = command.step % hosted.width
-        self._pool_of(hosted.groups[place]).send(request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S)
+        pool, is_isolated = self._pool_of(hosted.groups[place]), hosted.isolated[place]
+        task, parents, caching = self._inputs(run, command.step, None if is_isolated else pool)  # an isolated step sees no other run's data
+        request = StepRequest(self._ticket(run, command, 0), hosted.identity, run.run_id, command, task, parents, trace, caching)
+        pool.send(request, alone=command.fresh_worker, is_quick=hosted.block[place].seconds < _QUICK_S)
 
     def verify(self, run: LiveRun, command: Verify) -> None:
         """See `Executor`."""
@@ -115,7 +119,8 @@ class RemoteExecutor:
 
     def _ask(self, run: LiveRun, command: Verify, losses: int) -> None:
         ticket, trace = self._ticket(run, command, losses), "" if run.trace is None else run.trace.asked(command)
-        self._judges.send(VerdictRequest(ticket, run.hosted.identity, run.run_id, command, *_inputs(run, command.step), trace))
+        task, parents, caching = self._inputs(run, command.step, self._judges)
+        self._judges.send(VerdictRequest(ticket, run.hosted.identity, run.run_id, command, task, parents, trace, caching))
 
     def _ticket(self, run: LiveRun, command: RunStep | Verify, losses: int) -> int:
         ticket = self._last_ticket = self._last_ticket + 1
@@ -127,12 +132,23 @@ class RemoteExecutor:
         hosted = run.hosted
         return self._pool_of(hosted.groups[command.step % hosted.width]) if isinstance(command, RunStep) else self._judges
 
+    def _inputs(
+        self, run: LiveRun, step: int, caching_pool: Requests | None
+    ) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...], Caching | None]:
+        """Return the task and the parents' outputs that a request can carry, and the instruction to cache them at the peers of a pool."""
+        state, parents = run.state, []
+        size = task_bytes = len(state.task.inputs) + len(state.task.goal)
+        for parent in run.hosted.plan.parents(step):
+            data = run.outputs.kept(parent)
+            size += _MIN_CACHED_BYTES if data is None else len(data)
+            parents.append((parent, data if data is not None and len(data) <= _MAX_SENT_BYTES else None))
+        caching = None
+        if size >= _MIN_CACHED_BYTES and caching_pool is not None:
+            self._caching_pools.add(caching_pool)
+            run.on_leave = self._release
+            caching = Caching((state.token.epoch, state.rollbacks), task_bytes, tuple([state.output_digest(one) for one, _ in parents]))
+        return state.task if task_bytes <= _MAX_SENT_BYTES else None, tuple(parents), caching
 
-def _inputs(run: LiveRun, step: int) -> tuple[TaskRecord | None, tuple[tuple[int, bytes | None], ...]]:
-    """The task and the outputs of a step's parents, as far as they travel with a request."""
-    parents = []
-    for parent in run.hosted.plan.parents(step):
-        data = run.outputs.kept(parent)
-        parents.append((parent, data if data is not None and len(data) <= _TRAVELS_BYTES_MAX else None))
-    task = run.state.task
-    return task if len(task.inputs) <= _TASK_BYTES_MAX else None, tuple(parents)
+    def _release(self, run_id: str) -> None:
+        for pool in self._caching_pools:
+            pool.release(run_id)

@@ -94,16 +94,18 @@ class VerifierActor(RequestActor):
     async def _judge(self, request: Request) -> VerificationResult | None:
         ask: VerdictRequest = request.ask
         compiled: CompiledPipeline = request.definition
-        outputs = self._outputs(compiled, ask.run_id)
+        outputs = self._outputs(request)
         command, output = ask.command, ask.command.output or _SUSPECT
         running = request.running = RunningVerdict(command.call, command.allowance)
         task, near, data, previous = ask.task, dict(ask.parents), output.data, command.previous
         if task is None or data is None or None in near.values():
-            task, near = await self._fetched(ask, outputs)  # type: ignore[assignment]
+            task, near = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:
                 data, passed_by = await self._read(partial(outputs.judged_data, output, command.position))
                 previous = previous or passed_by  # only the commit itself says who has passed a suspect
         assert data is not None
+        if request.cached is not None and command.output is not None:
+            request.cached.add(output.digest, data)  # once committed, it is a parent in the run's next request
         calls = await self._in_time(outputs.calls.trace(command.trace), len(command.trace)) if command.trace else ()
         make = partial(_input, ask, compiled, outputs, task, near, data, calls, running.spending)  # type: ignore[arg-type]
         checked, is_suspect = partial(_checked, compiled), command.position >= 0
@@ -200,6 +202,7 @@ def _input(
         deadline_s=ask.command.timeout_s,
         spending=spending,
         calls=calls,
+        output_bytes=len(data),
     )
 
 

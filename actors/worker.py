@@ -14,10 +14,11 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._identity import digest
 from agentraft_ray._protocol.messages import Call, CallAcknowledged, InnerCall, StepCalled, StepRaised, StepReturned
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
-from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildRuns
+from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildMode, ChildRuns
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.import_paths import import_object
@@ -95,9 +96,9 @@ class CoordinatorRecorder:
         record: CallRecorded | None = decode(await self._ask("recorded", position), CallRecorded | None)
         return record
 
-    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, *, retries: bool) -> RunResult:
+    async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
         """See `Recorder`."""
-        return await self._children().run(pipeline, task, run_id, budget, self._run_id, retries=retries)
+        return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
 
     async def _ask(self, method: str, what: bytes | int) -> bytes:
         pause_s = _PAUSE_S
@@ -203,7 +204,7 @@ class WorkerActor(RequestActor):
     def _begun(self, request: OpenStep) -> Awaitable[StepReturned | StepRaised]:
         work: StepRequest = request.ask
         if self._asking is None:
-            outputs = self._outputs(request.definition, work.run_id)
+            outputs = self._outputs(request)
         else:
             outputs = AskedOutputs(work.run_id, request.definition, partial(self._ask, request.client_queue.client))
         near = dict(work.parents)
@@ -269,7 +270,7 @@ class WorkerActor(RequestActor):
         return known
 
     async def _run_with_fetched(self, request: OpenStep, outputs: LoggedOutputs) -> StepReturned | StepRaised:
-        task, near = await self._fetched(request.ask, outputs)
+        task, near = await self._fetched(request, outputs)
         return await self._run(request, task, near, outputs)
 
     def _run(
@@ -334,6 +335,8 @@ class WorkerActor(RequestActor):
         counter = self._counters.get(ask.definition)
         if counter is not None:
             counter.ran(ask.command.step, done.cost.seconds)
+        if request.cached is not None and isinstance(done, StepReturned) and request.cached.add(key := digest(done.data), done.data):
+            return Answered(ask.ticket, done, key)
         return Answered(ask.ticket, done)
 
     def failed(self, request: Request, error: BaseException) -> Reply:

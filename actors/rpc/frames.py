@@ -11,7 +11,7 @@ import msgspec
 
 __all__ = ["OPEN_CHANNEL", "VERSION", "Address", "FrameProtocol"]
 
-VERSION = 5
+VERSION = 6
 """The version of the wire format. Peers with different versions do not connect."""
 
 OPEN_CHANNEL = "open_channel"

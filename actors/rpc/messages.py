@@ -33,6 +33,7 @@ __all__ = [
     "MAX_UNACKNOWLEDGED",
     "UNKNOWN_DEFINITION",
     "Answered",
+    "Caching",
     "DefinitionMissing",
     "EventNotification",
     "Failed",
@@ -64,10 +65,26 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base of all messages."""
 
 
+class Caching(_Message, frozen=True):
+    """The instruction to cache the data of a request; see `run_cache`.
+
+    Attributes:
+        version: The run's epoch and number of rollbacks. Within one version, a committed output never changes.
+        task_bytes: The size of the task.
+        digests: The digests of the parents' outputs, in the order of `parents`.
+        evicted: The runs to remove from the cache first.
+    """
+
+    version: tuple[int, int]
+    task_bytes: int
+    digests: tuple[bytes, ...]
+    evicted: tuple[str, ...] = ()
+
+
 class StepRequest(_Message, frozen=True):
     """Run a step function: `command`. `definition` = identity of its pipeline; `parents` = (step, encoded output) of its direct parents,
-    and None for an output that is too long to travel: it is read from the store. `task` is None for the same reason. `trace` = the parent
-    of the spans of its work, "" without tracing."""
+    and None for an output that the receiver has cached or must read from the store. `task` is None for the same reasons. `trace` = the
+    parent of the spans of its work, "" without tracing. `caching` is None if the data is too small to be worth caching."""
 
     ticket: int
     definition: bytes
@@ -76,6 +93,7 @@ class StepRequest(_Message, frozen=True):
     task: TaskRecord | None
     parents: tuple[tuple[int, bytes | None], ...]
     trace: str = ""
+    caching: Caching | None = None
 
 
 class VerdictRequest(_Message, frozen=True):
@@ -88,13 +106,15 @@ class VerdictRequest(_Message, frozen=True):
     task: TaskRecord | None
     parents: tuple[tuple[int, bytes | None], ...]
     trace: str = ""
+    caching: Caching | None = None
 
 
 class Answered(_Message, frozen=True, tag=1):
-    """The outcome of a request, as the run's machine gets it."""
+    """The outcome of a request, as the run's machine gets it. `cached` is the digest under which a worker has cached the output."""
 
     ticket: int
     event: StepReturned | StepRaised | StepAsked | VerdictReturned
+    cached: bytes = b""
 
 
 class DefinitionMissing(_Message, frozen=True, tag=4):

@@ -2,6 +2,8 @@
 
 A lone request goes at once to the peer with the least to do; batches form only while the last ones are on their way. Requests that are open
 at a lost peer come back as lost; the pool waits for the peer and continues with the others.
+
+A run prefers the peer that has cached its data, unless that peer already has more than its share of the open requests.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 from agentraft_ray._identity import is_batch_run
-from agentraft_ray._protocol.messages import StepRaised, VerdictReturned
+from agentraft_ray._protocol.messages import StepRaised, StepReturned, VerdictReturned
 from agentraft_ray._runtime.priority import enqueue
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.actors.rpc.messages import (
@@ -33,6 +35,7 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
+from agentraft_ray.actors.rpc.run_cache import CacheIndex
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.taxonomy import FailureCause, VerificationResult
@@ -47,6 +50,7 @@ BATCH_MAX = 256
 GATHER_S = 0.003  # requests gather for so long before a second batch goes to a peer, unless they fill one: a message costs
 # as much CPU as twenty steps, and a peer that is quick will have answered by then
 QUICK_BATCH_MIN = 32  # fewer quick requests are not divided among peers: a second message would take longer than their work
+_MAX_SHARE = 1.25  # times the average load: a peer that has so much is not preferred for its cache
 _LONG_REPLIES_MIN = 8  # a batch of at least so many replies lets pending messages leave first
 _ROUNDS_TO_SEND = 3  # of the event loop, from a queued append or request to its socket
 
@@ -144,6 +148,11 @@ class Pool:
                     return True
         return False
 
+    def release(self, run_id: str) -> None:
+        """Remove a run from the caches of the peers. Each is informed with its next request."""
+        for peer in self._peers:
+            peer.cache.evict(run_id)
+
     def replace_peers(self, peers: Iterable[Peer]) -> None:
         """These are the peers from now on. One that is not among them gets nothing new; what is open there still comes back."""
         named = {actor.name: actor for actor in peers}
@@ -195,17 +204,48 @@ class Pool:
         if not self.queue:
             return
         free = sorted([peer for peer in self._peers if peer.has_room], key=PoolPeer.load)
+        batches, deferred = self._preferred(free)
         for number, peer in enumerate(free):
-            if not self.queue:
-                break
-            part = max(-(-len(self.queue) // (len(free) - number)), QUICK_BATCH_MIN if self._are_quick else 1)
-            peer.push([self.queue.popleft() for _ in range(min(part, len(self.queue), BATCH_MAX, peer.room))])
+            batch = batches.get(peer, [])
+            later = sum(len(batches.get(other, ())) for other in free[number:]) if batches else 0
+            part = max(-(-(len(self.queue) + later) // (len(free) - number)), QUICK_BATCH_MIN if self._are_quick else 1)
+            batch += [self.queue.popleft() for _ in range(min(min(part, BATCH_MAX, peer.room) - len(batch), len(self.queue)))]
+            if batch:
+                peer.push(batch)
+        self.queue.extendleft(reversed(deferred))
         if self.queue and self._peers and all(peer.room <= 0 for peer in self._peers):
             message = "Steps are waiting because %s and all similar actors are full (%d requests each). %s"
             self._queueing.log(message, self._peers[0].name, self.max_credits, self._advice)
         if self.queue and not self._is_gathering and any(peer.is_ready for peer in self._peers):
             self._is_gathering = True
             asyncio.get_running_loop().call_later(GATHER_S, self._gathered)
+
+    def _preferred(self, free: Sequence[PoolPeer]) -> tuple[dict[PoolPeer, list[AnyRequest]], list[AnyRequest]]:
+        """Take the requests that prefer a peer from the head of the queue.
+
+        Returns:
+            The requests for each free peer, and the requests whose peer is free again within `GATHER_S`.
+        """
+        batches: dict[PoolPeer, list[AnyRequest]] = {}
+        holders = [peer for peer in self._peers if peer.cache and peer.is_available]
+        if not holders or not free or len(self._peers) == 1:
+            return batches, []
+        average = -(-self.open // sum(peer.is_ready for peer in self._peers))
+        max_load = max(int(_MAX_SHARE * average), QUICK_BATCH_MIN if self._are_quick else 1)
+        room = {peer: min(max_load - peer.load(), peer.room, BATCH_MAX) for peer in holders}
+        others = []
+        for _ in range(min(len(self.queue), sum(min(peer.room, BATCH_MAX) for peer in free))):
+            request, best, most = self.queue.popleft(), None, 0
+            for peer in holders if request.caching is not None else ():
+                if room[peer] > 0 and (size := peer.cache.bytes_held(request)) > most:
+                    best, most = peer, size
+            if best is None:
+                others.append(request)
+            else:
+                room[best] -= 1
+                batches.setdefault(best, []).append(request)
+        self.queue.extendleft(reversed(others))
+        return batches, [request for peer in list(batches) if peer not in free for request in batches.pop(peer)]
 
     def _gathered(self) -> None:
         self._is_gathering = False
@@ -220,6 +260,7 @@ class PoolPeer:
         self.actor = actor
         self.name = actor.name
         self.open: dict[int, AnyRequest] = {}
+        self.cache = CacheIndex()
         self.is_up = True
         self.is_exclusive = False
         self.is_leaving = False
@@ -249,12 +290,15 @@ class PoolPeer:
         return self.pool.max_credits - len(self.open) + len(self._waits)
 
     @property
+    def is_available(self) -> bool:
+        """Whether a batch may be sent once it has had time to gather."""
+        is_free = self.is_ready and not self.is_exclusive and self is not self.pool.kept_free
+        return is_free and self.room > 0 and self._unacknowledged < MAX_UNACKNOWLEDGED
+
+    @property
     def has_room(self) -> bool:
         """Whether a batch may be sent now."""
-        is_free = self.is_ready and not self.is_exclusive and self is not self.pool.kept_free
-        if not is_free or self.room <= 0 or self._unacknowledged >= MAX_UNACKNOWLEDGED:
-            return False
-        return len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until
+        return self.is_available and (len(self.pool.queue) >= BATCH_MAX or time.monotonic() >= self._gather_until)
 
     @property
     def is_waiting(self) -> bool:
@@ -323,7 +367,7 @@ class PoolPeer:
             return
         if self._channel is not None and self._unsent is None:
             self.pool.messages += 1
-            self._channel.send(encode((now, requests)))
+            self._channel.send(encode((now, [one if one.caching is None else self.cache.trim(one) for one in requests])))
         elif self._unsent is None:
             self._unsent = list(requests)
             self._spawn(self._connect())
@@ -399,6 +443,8 @@ class PoolPeer:
         good: list[Reply] = []
         unloaded: dict[bytes, list[AnyRequest]] = {}
         for reply in replies:
+            if type(reply) is Answered and reply.cached and type(reply.event) is StepReturned and reply.ticket in self.open:
+                self.cache.add(self.open[reply.ticket], reply.cached, len(reply.event.data))
             if type(reply) is Answered and not self._waits and not self._cancelled and reply.ticket in self.open:  # most are
                 del self.open[reply.ticket]
                 good.append(reply)
@@ -485,6 +531,7 @@ class PoolPeer:
         self._take_replies()  # replies that arrived before the loss count
         self.close()
         self._channel = self._unsent = None
+        self.cache = CacheIndex()
         self._unacknowledged = self._loading = 0
         self.is_exclusive = self._is_watching = False
         self._waits.clear()

@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from agentraft_ray.actors.rpc.messages import MAX_UNACKNOWLEDGED, Reply, ReplyBatch, StepWaits, decode, encode
 from agentraft_ray.actors.rpc.peer import Channel, PeerLost
+from agentraft_ray.actors.rpc.run_cache import RunCache
 
 __all__ = ["ClientQueue", "RequestServer"]
 
@@ -30,11 +31,13 @@ class ClientQueue(Generic[R]):
     Attributes:
         client: The client's name.
         open: The client's requests without a reply, by ticket.
+        cache: The data that the client has sent on this channel.
     """
 
     def __init__(self, server: RequestServer[R], client: str, channel: Channel, opened_at: float, max_age_s: float) -> None:
         self.client = client
         self.open: dict[int, R] = {}
+        self.cache = RunCache()
         self._server = server
         self._channel = channel
         self._max_age_s = max_age_s
@@ -143,6 +146,11 @@ class RequestServer(Generic[R]):
     def clients(self) -> int:
         """The number of connected clients."""
         return len(self._queues)
+
+    @property
+    def cached_bytes(self) -> int:
+        """The size of the caches of all clients. May be read from any thread."""
+        return sum(queue.cache.size for queue in list(self._queues.values()))
 
     @property
     def open(self) -> Iterator[R]:

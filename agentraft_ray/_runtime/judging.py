@@ -166,6 +166,7 @@ async def judge(
             deadline_s=command.timeout_s,
             spending=spending,
             calls=calls,
+            output_bytes=len(data),
         )
 
     limits = hosted.compiled.limit_scope(outputs.state.run_id, permits)

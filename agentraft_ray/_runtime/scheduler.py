@@ -51,7 +51,7 @@ from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
-from agentraft_ray.verifier.base import Spending, VerifyInput, fault, is_long
+from agentraft_ray.verifier.base import Spending, VerifyInput, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
 
@@ -66,6 +66,7 @@ class ActiveRun:
     `ready` = what waits for the append that is queued or in flight. `calls` = the open calls as the executor knows them, by number.
     `recording` = what waits until inner calls of its steps are in the log, by number.
     `wake_at` = when the timer is due, seconds since the epoch. `announced_waits` = the waits that its observers know.
+    `on_leave` = a function of the executor that releases the run's resources, called with the run id.
     """
 
     __slots__ = (
@@ -77,6 +78,7 @@ class ActiveRun:
         "is_draining",
         "is_gone",
         "machine",
+        "on_leave",
         "outputs",
         "ready",
         "recording",
@@ -120,6 +122,7 @@ class ActiveRun:
             hosted.counter.began()
         self.is_draining = False
         self.is_gone = False
+        self.on_leave: Callable[[str], None] | None = None
 
     def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
         """The append is stored. The commands that may now be carried out, and how many steps it committed."""
@@ -159,6 +162,9 @@ class ActiveRun:
     def leave(self) -> None:
         """This process drives it no more. Steps that still run may record nothing."""
         self.is_gone = True
+        on_leave, self.on_leave = self.on_leave, None  # by the next call, a successor may have the same run id
+        if on_leave is not None:
+            on_leave(self.run_id)
         for done in (self.recording or {}).values():
             if not done.done():
                 done.set_result(None)
@@ -240,23 +246,22 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
     verifier = known.instant_verifier
-    if verifier is None:
+    if verifier is None or len(data) > _MAX_INSTANT_BYTES:
         return None
     try:
         try:
             output = known.output_type.decode(data, is_new=True)
         except OutputMismatch as error:
             return hosted.checked(misfit_verdict(error))
-        if len(data) > _SHORT_BYTES and is_long(output):
-            return None
         history = History(run.outputs, step, {})
-        verdict = verifier.verify_now(VerifyInput(run.task, hosted.steps[step], output, history, command.attempt, command.timeout_s))
+        request = VerifyInput(run.task, hosted.steps[step], output, history, command.attempt, command.timeout_s, output_bytes=len(data))
+        verdict = verifier.verify_now(request)
     except Exception as error:  # noqa: BLE001 - the boundary to rules that may be a user's
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else hosted.checked(verdict)
 
 
-_SHORT_BYTES = 1_000  # no output of at most so many is long
+_MAX_INSTANT_BYTES = 4 * 1024  # a larger output costs the scheduler more to verify than to pass to the executor
 _DRAIN_S = 5.0  # how long a run that is cancelled or drained may take to record that
 _EFFECT_SHARE_OF_DRAIN = 0.8  # the rest is for the last append
 _TIMERS_PER_RUN = 4

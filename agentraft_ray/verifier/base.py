@@ -164,6 +164,7 @@ def billed(verdict: VerificationResult, spending: Spending) -> VerificationResul
 
 _LISTED_STEPS_MAX = 1_000
 _LONG_CHARS = 20_000  # rules read so much in milliseconds
+_LONG_BYTES = 32 * 1024  # about as much, encoded with the names of its classes and fields
 _READS_FOR = 0.9  # of the time that a verdict may take: an abstention must come before the caller's time-out
 _DEADLINE_S = Limits().verifier_timeout_s
 
@@ -193,6 +194,7 @@ class VerifyInput:
     `calls` is the trace of the step: its model calls, tool calls, effects, questions and child runs, in order.
     If `output` is the result of a single call (``ctx.call(verify=)``), `arguments` holds that call's arguments by parameter name, and
     `calls` holds the calls that finished before it.
+    `output_bytes` is the size of the encoded output, if it is known. It only decides whether rules run in a thread.
     """
 
     task: Task
@@ -205,6 +207,7 @@ class VerifyInput:
     is_suspect: bool = False
     calls: Sequence[TracedCall] = ()
     arguments: Mapping[str, Any] = field(default_factory=dict)
+    output_bytes: int | None = field(default=None, repr=False, compare=False)
 
     @property
     def says_nothing(self) -> bool:
@@ -279,7 +282,7 @@ def nonblocking(verify: Callable[[V, VerifyInput], _Verdict]) -> Callable[[V, Ve
 
     @functools.wraps(verify)
     async def call(self: V, request: VerifyInput) -> VerificationResult:
-        if _home.get() is not None or not is_long(request.output) or self.uses_model(request.step.criticality):
+        if _home.get() is not None or not _has_long_output(request) or self.uses_model(request.step.criticality):
             return await verify(self, request)
         context = contextvars.copy_context()
         context.run(_home.set, asyncio.get_running_loop())
@@ -315,6 +318,10 @@ def is_empty(output: Any) -> bool:
 def _is_blank(text: str) -> bool:
     # Zero-width and other format characters are neither seen nor `isspace`.
     return all(char.isspace() or unicodedata.category(char) in ("Cf", "Cc") for char in text)
+
+
+def _has_long_output(request: VerifyInput) -> bool:
+    return is_long(request.output) if request.output_bytes is None else request.output_bytes > _LONG_BYTES
 
 
 def is_long(output: Any) -> bool:
@@ -381,7 +388,7 @@ class Verifier(ABC):
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
         """The verdict of `verify` where it takes no waiting and next to no time, else None: ask `verify` then.
 
-        A host that serves thousands of runs calls this on its event loop, for outputs that are not long; only verifiers of fixed, fast
+        A host that serves thousands of runs calls this on its event loop, for outputs of a few kilobytes; only verifiers of fixed, fast
         rules answer here. They change nothing of what they are given: the task is shared by all verdicts of a run.
         """
         return None
@@ -449,7 +456,7 @@ async def ask(verifier: Verifier, request: VerifyInput, *, bounded: bool = True)
 
 def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | None:
     """As `ask`, where the verifier answers at once; None where it must be waited for. No timer, no task: fixed rules need neither."""
-    if is_long(request.output):
+    if _has_long_output(request):
         return None
     try:
         verdict = verifier.verify_now(request)

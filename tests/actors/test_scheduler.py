@@ -64,6 +64,7 @@ class Hosted(HostedPipeline):
         pipeline = Pipeline(list(steps) or [Step(name, lambda ctx: "x", after=[], max_retries=0) for name in names])
         super().__init__(compile_pipeline(pipeline, verifier or RulesVerifier(), RunSettings(on_breaker_open="park", budget=budget)))
         self.groups = ("",) * len(pipeline)
+        self.isolated = (False,) * len(pipeline)
         self.breakers = Breakers()
 
 

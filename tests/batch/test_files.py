@@ -125,8 +125,14 @@ async def test_declared_class_gives_typed_columns() -> None:
         assert (await opened.to_arrow(status="failed")).schema == (await opened.to_arrow(status="waiting")).schema == table.schema
     failed, succeeded = table.to_pylist()
     assert {name.removeprefix("output_"): value for name, value in succeeded.items() if name.startswith("output_")} == {
-        "status": "open", "mood": "calm", "count": 2**60 + 1, "score": 2.0, "price": "1.50",
-        "at": NOON, "tags": ["a"], "lines": '[{"amount": 1}]',
+        "status": "open",
+        "mood": "calm",
+        "count": 2**60 + 1,
+        "score": 2.0,
+        "price": "1.50",
+        "at": NOON,
+        "tags": ["a"],
+        "lines": '[{"amount": 1}]',
     }
     assert json.loads(succeeded["output"])["price"] == "1.50"
     assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (None, None, 2**60 + 1)

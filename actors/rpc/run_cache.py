@@ -1,0 +1,171 @@
+"""The cache by which a run's task and outputs reach each worker or verifier once (decision 0059).
+
+The peer has a `RunCache` for each channel, and the coordinator a `CacheIndex` of its contents.
+Both apply the same requests in the same order, and both end with the channel. The coordinator
+decides what is evicted. If the two ever disagree, the peer reads the missing data from the store.
+
+Only encoded bytes are cached, so every step decodes its own copy.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray.actors.rpc.messages import StepRequest, VerdictRequest
+
+__all__ = ["CacheIndex", "CachedRun", "RunCache"]
+
+MAX_BYTES = 64 * 1024 * 1024  # for each channel
+_EVICT_ABOVE = 0.75  # of `MAX_BYTES`; the rest is for the outputs of running steps
+_ENTRY_BYTES = 250  # the overhead of one cached value
+_TASK = b""  # the task's key among the digests of an index entry
+
+R = TypeVar("R", StepRequest, VerdictRequest)
+
+
+class CachedRun:
+    """The data of one version of a run, at a peer.
+
+    Attributes:
+        task: The task, once it has arrived or was read from the store.
+        committed: The outputs that a request has named as parents, by step.
+    """
+
+    __slots__ = ("_outputs", "cache", "committed", "size", "task")
+
+    def __init__(self, cache: RunCache, task_bytes: int) -> None:
+        self.cache: RunCache | None = cache  # None after eviction; open requests may still read the entry
+        self.size = task_bytes + _ENTRY_BYTES
+        self.task: TaskRecord | None = None
+        self.committed: dict[int, bytes] = {}
+        self._outputs: dict[bytes, bytes] = {}
+        cache.size += self.size
+
+    def add(self, digest: bytes, data: bytes) -> bool:
+        """Cache an output if there is capacity, and return whether it is cached."""
+        cache, size = self.cache, len(data) + _ENTRY_BYTES
+        if cache is None:
+            return False
+        if digest not in self._outputs and cache.size + size <= MAX_BYTES:
+            self._outputs[digest] = data
+            self.size += size
+            cache.size += size
+        return digest in self._outputs
+
+    def receive(self, request: StepRequest | VerdictRequest) -> None:
+        """Cache the data of a request."""
+        assert request.caching is not None
+        self.task = self.task or request.task
+        for (step, data), digest in zip(request.parents, request.caching.digests, strict=True):
+            if data is not None:
+                self.add(digest, data)
+            if digest in self._outputs:
+                self.committed[step] = self._outputs[digest]
+
+    def complete(self, request: R) -> R:
+        """Return the request with the cached data that it was sent without."""
+        parents = tuple([(step, self.committed.get(step, data)) for step, data in request.parents])
+        return replace(request, task=self.task, parents=parents)
+
+
+class RunCache:
+    """The data that one coordinator has sent to this process. `size` is in bytes."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._runs: dict[str, CachedRun] = {}
+
+    def update(self, request: StepRequest | VerdictRequest) -> CachedRun | None:
+        """Apply a request, and return the entry of its run. Return None if it does not use the cache."""
+        caching = request.caching
+        if caching is None:
+            return None
+        for run_id in caching.evicted:
+            if (evicted := self._runs.pop(run_id, None)) is not None:
+                evicted.cache = None
+                self.size -= evicted.size
+        run = self._runs.get(request.run_id)
+        if run is None:
+            run = self._runs[request.run_id] = CachedRun(self, caching.task_bytes)
+        run.receive(request)
+        return run
+
+
+class _IndexEntry:
+    __slots__ = ("size", "sizes", "version")
+
+    def __init__(self, version: tuple[int, int]) -> None:
+        self.version = version
+        self.sizes: dict[bytes, int] = {}  # by digest
+        self.size = 0
+
+
+class CacheIndex:
+    """The coordinator's record of the `RunCache` of one peer. It holds digests and sizes, but no data."""
+
+    def __init__(self) -> None:
+        self._runs: OrderedDict[str, _IndexEntry] = OrderedDict()  # least recently used first
+        self._size = 0
+        self._evicted: list[str] = []  # the peer is not informed yet
+
+    def __len__(self) -> int:
+        return len(self._runs)
+
+    def bytes_held(self, request: StepRequest | VerdictRequest) -> int:
+        """Return how many bytes of the request's task and parents the peer has."""
+        entry = self._entry(request)
+        if entry is None or request.caching is None:
+            return 0
+        return sum([entry.sizes.get(digest, 0) for digest in (_TASK, *request.caching.digests)])
+
+    def trim(self, request: R) -> R:
+        """Return the request without the data that the peer has, and record the rest as sent."""
+        caching, run_id = request.caching, request.run_id
+        assert caching is not None
+        if self._entry(request) is None:
+            self.evict(run_id)  # another version
+        else:
+            self._runs.move_to_end(run_id)
+        while self._size > _EVICT_ABOVE * MAX_BYTES:
+            self.evict(next(iter(self._runs)))
+        entry = self._runs.get(run_id)
+        if entry is None:
+            entry = self._runs[run_id] = _IndexEntry(caching.version)
+        task = request.task if self._note(entry, _TASK, caching.task_bytes) else None
+        parents = [
+            (step, data if data is not None and self._note(entry, digest, len(data)) else None)
+            for (step, data), digest in zip(request.parents, caching.digests, strict=True)
+        ]
+        if isinstance(request, VerdictRequest) and (judged := request.command.output) is not None:
+            self._note(entry, judged.digest, judged.size)
+        if self._evicted:
+            caching, self._evicted = replace(caching, evicted=tuple(self._evicted)), []
+        return replace(request, task=task, parents=tuple(parents), caching=caching)
+
+    def add(self, request: StepRequest | VerdictRequest, digest: bytes, size: int) -> None:
+        """Record that the peer has cached the output of a request."""
+        if (entry := self._entry(request)) is not None:
+            self._note(entry, digest, size)
+
+    def evict(self, run_id: str) -> None:
+        """Remove a run, if the peer has it."""
+        if (entry := self._runs.pop(run_id, None)) is not None:
+            self._size -= entry.size
+            self._evicted.append(run_id)
+
+    def _entry(self, request: StepRequest | VerdictRequest) -> _IndexEntry | None:
+        entry, caching = self._runs.get(request.run_id), request.caching
+        return entry if entry is not None and caching is not None and entry.version == caching.version else None
+
+    def _note(self, entry: _IndexEntry, digest: bytes, size: int) -> bool:
+        """Record a value, and return whether it is new."""
+        if digest in entry.sizes:
+            return False
+        size = entry.sizes[digest] = size + _ENTRY_BYTES
+        entry.size += size
+        self._size += size
+        return True
