@@ -24,7 +24,7 @@ _EVICT_ABOVE = 0.75  # of `MAX_BYTES`; the rest is for the outputs of running st
 _ENTRY_BYTES = 250  # the overhead of one cached value
 _TASK = b""  # the task's key among the digests of an index entry
 
-R = TypeVar("R", StepRequest, VerdictRequest)
+R = TypeVar("R", bound=StepRequest | VerdictRequest)
 
 
 class CachedRun:

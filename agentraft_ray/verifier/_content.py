@@ -70,7 +70,7 @@ def texts_in(value: Any) -> set[str]:
     waiting: list[Iterable[Any]] = [(value,)]
     while waiting:
         for item in waiting.pop():
-            kind = type(item)
+            kind: Any = type(item)
             if kind is str:
                 texts.add(item)
             elif kind not in _WITHOUT_TEXT and id(item) not in seen:
