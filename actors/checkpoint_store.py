@@ -1,7 +1,8 @@
 """The store of a cluster. Every process reads and writes logs on the server (`ClusterStore`); leases, documents and deletions go through
 the store actor.
 
-Coordinators write to logs themselves, so a run does not wait for this actor. It has no state: the store gives every guarantee
+Coordinators write to logs themselves, so a run does not wait for this actor. It also moves finished runs to the archive, as every
+store object that renews leases does. It has no state: the store gives every guarantee
 (`checkpoint/`), and after a crash its callers send the same bytes again. It returns our errors as values.
 """
 
@@ -215,6 +216,7 @@ class StoreSpec(msgspec.Struct, frozen=True):
     durability: str = "fsync"
     limits: dict[str, int | float] | None = None
     machine: str = ""
+    archive: str = ""
 
     @classmethod
     def embedded(cls, directory: Path | str | None = None, *, limits: Limits | None = None, **words: Any) -> StoreSpec:
@@ -253,6 +255,7 @@ def open_store(spec: StoreSpec) -> RedisCheckpointStore:
 
 def _arguments(spec: StoreSpec) -> dict[str, Any]:
     words = {"prefix": spec.prefix, "durability": spec.durability, "limits": limits_of(spec), "max_connections": _CONNECTIONS_MAX}
+    words["archive"] = spec.archive
     if spec.kind == "server":
         return {"url": spec.place, **words}
     if spec.machine != _this_machine():

@@ -112,6 +112,7 @@ def wrap(
     on_event: Callable[[Event], Awaitable[None] | None] | None = None,
     config: AgentRaftConfig | None = None,
     durability: str | None = None,
+    archive: str | Path | None = None,
     on_breaker_open: OnBreakerOpen = "park",
     outage_timeout_s: float = 900.0,
     budget: Budget | None = None,
@@ -130,8 +131,8 @@ def wrap(
 ) -> Coordinator:
     """Return a coordinator that runs a pipeline and verifies every output before it is committed.
 
-    `store`, `durability`, `encryption_key` and `cluster` select the deployment. The other settings are the pipeline's policy, which has
-    the same effect in one process and on a cluster.
+    `store`, `durability`, `archive`, `encryption_key` and `cluster` select the deployment. The other settings are
+    the pipeline's policy, which has the same effect in one process and on a cluster.
 
     Args:
         pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
@@ -146,6 +147,8 @@ def wrap(
         on_event: A sync or async function that receives every `Event`.
         config: An `AgentRaftConfig`. Keyword arguments override its fields.
         durability: "fsync" (the default for durable stores), "replicated(n)", "memory" or "trust-server".
+        archive: The directory or `s3://` URL to which finished runs are moved, or "off". Defaults to `AGENTRAFT_ARCHIVE`,
+            and for an embedded store to `archive` in its data directory if the extra `archive` is installed.
         on_breaker_open: Whether a run waits for an open breaker to close ("park") or fails ("fail").
         outage_timeout_s: How long to keep retrying when a service used by a step or verifier is unavailable, in seconds. The run then
             waits for `resume`. A service that has never responded is retried for at most a minute, because its address may be wrong.
@@ -168,7 +171,8 @@ def wrap(
         encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are encrypted (AES-GCM).
         redact: A function `(name, arguments) -> arguments`, or its import path, that masks the arguments of a call before they are
             recorded. The call itself receives the real arguments. If the function raises, all arguments of that call are masked.
-        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` replaces the default of `retention_s`.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and `AGENTRAFT_ARCHIVE_RETENTION_S`
+            replace the defaults of these fields.
         cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has its own store and key.
 
     Returns:
@@ -212,7 +216,7 @@ def wrap(
     )
     hook = on_event or given.on_event
     if cluster is not None:
-        _refuse_on_cluster(store=store, durability=durability, encryption_key=encryption_key, breaker=given.breaker)
+        _refuse_on_cluster(store=store, durability=durability, archive=archive, encryption_key=encryption_key, breaker=given.breaker)
         _reject_deployment_limits(limits)
         on_cluster = partial(
             cluster.coordinator, verifier=given.verifier if verifier is None else verifier, settings=settings, on_event=hook
@@ -225,7 +229,7 @@ def wrap(
     _tell_missing(compiled.own_verifiers)
     cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
     limits = _limits_with_store(limits, store) if isinstance(store, RunStore) else _with_retention(limits)
-    run_store, mirror = _open_store(store, durability, limits)
+    run_store, mirror = _open_store(store, durability, limits, archive)
     owns_store = not isinstance(store, RunStore)
 
     def host(reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool) -> Coordinator:
@@ -389,18 +393,23 @@ def _check_placement(pipeline: Pipeline) -> None:
 
 
 def _with_retention(limits: Limits) -> Limits:
-    """Apply AGENTRAFT_RETENTION_S, unless the limits set the retention."""
-    text = os.environ.get("AGENTRAFT_RETENTION_S")
-    if not text or "retention_s" in changed_limits(limits):
-        return limits
-    if not text.isdecimal() or int(text) < 1:
-        raise InvalidConfig(f"AGENTRAFT_RETENTION_S must be a positive integer (seconds), got {text!r}.")
-    return replace(limits, retention_s=int(text))
+    """Apply AGENTRAFT_RETENTION_S and AGENTRAFT_ARCHIVE_RETENTION_S, unless the limits set these fields."""
+    for name in {"retention_s", "archive_retention_s"} - changed_limits(limits).keys():
+        variable = f"AGENTRAFT_{name.upper()}"
+        if text := os.environ.get(variable):
+            if not text.isdecimal() or int(text) < 1:
+                raise InvalidConfig(f"{variable} must be a positive integer (seconds), got {text!r}.")
+            limits = replace(limits, **{name: int(text)})
+    return limits
 
 
-def _open_store(store: CheckpointStore | str | Path | None, durability: str | None, limits: Limits) -> tuple[RunStore, Mirror | None]:
+def _open_store(
+    store: CheckpointStore | str | Path | None, durability: str | None, limits: Limits, archive: str | Path | None
+) -> tuple[RunStore, Mirror | None]:
     if store is None:
         store = os.environ.get("REDIS_URL") or "memory"
+    if archive not in {None, "off"} and (not isinstance(store, str | Path) or str(store) == "memory"):
+        raise InvalidConfig("archive requires store='embedded', a directory or a URL. For a store object, pass it to the constructor.")
     if isinstance(store, RunStore):
         if durability is not None and durability != store.durability:
             raise InvalidConfig(f"durability={durability!r} does not fit a store made with {store.durability!r}; set it there")
@@ -419,11 +428,15 @@ def _open_store(store: CheckpointStore | str | Path | None, durability: str | No
     from agentraft_ray.checkpoint._redis_url import redact  # noqa: PLC0415 - redis only where it is used
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
 
-    wanted = durability or "fsync"
+    options: dict[str, Any] = {
+        "durability": durability or "fsync",
+        "limits": limits,
+        "archive": archive or os.environ.get("AGENTRAFT_ARCHIVE"),
+    }
     if str(store) == "embedded":
-        return RedisCheckpointStore.embedded(durability=wanted, limits=limits), None
+        return RedisCheckpointStore.embedded(**options), None
     if "://" in str(store):
-        return RedisCheckpointStore(str(store), durability=wanted, limits=limits), None
+        return RedisCheckpointStore(str(store), **options), None
     if isinstance(store, Path):
-        return RedisCheckpointStore.embedded(store, durability=wanted, limits=limits), None
+        return RedisCheckpointStore.embedded(store, **options), None
     raise InvalidConfig(f"store={redact(str(store))!r} is unknown; use a store, 'memory', 'embedded', a directory (Path) or a redis:// URL")

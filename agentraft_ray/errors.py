@@ -16,6 +16,7 @@ __all__ = [
     "ActionBlocked",
     "AgentRaftError",
     "ApprovalDenied",
+    "ArchiveFileMissing",
     "BatchNotFound",
     "BudgetExhausted",
     "CallFailed",
@@ -217,6 +218,10 @@ class StoreUnavailable(StoreError):
 
 class StoreFull(StoreError):
     """The store is out of memory and refuses writes. Free memory or prune, then resume."""
+
+
+class ArchiveFileMissing(StoreError):
+    """A run was archived, but its file is not at the archive's location. Fields: file."""
 
 
 class ForeignKey(StoreError):

@@ -79,7 +79,7 @@ class FreshCalibration:
             raise InvalidConfig(f"a calibration has an age and cases over 0 and a recall from 0 to 1, not {self!r}")
 
 
-DEPLOYMENT_LIMITS = ("retention_s", "idempotency_ttl_s", "store_wait_s", "lease_ttl_s")
+DEPLOYMENT_LIMITS = ("retention_s", "archive_retention_s", "idempotency_ttl_s", "store_wait_s", "lease_ttl_s")
 """The fields of `Limits` that configure a store. They are not part of a pipeline's definition."""
 
 MAX_RETENTION_S = 100 * 366 * 24 * 3600  # Redis rejects expiry times that are far longer
@@ -92,7 +92,7 @@ class Limits:
 
     The policy fields belong to the pipeline, and have the same effect in one process and on a cluster.
 
-    The last four fields configure the deployment. They apply to a store that `wrap` opens, or to the store whose constructor receives
+    The last five fields configure the deployment. They apply to a store that `wrap` opens, or to the store whose constructor receives
     them. On a cluster, pass them to `Cluster.launch` instead. `wrap` rejects a value that it cannot apply.
 
     Attributes:
@@ -111,6 +111,8 @@ class Limits:
         outage_retry_s: How long a call retries an unavailable service in place before its step is suspended.
         replay_idle_s: How long a replay waits for the step to request the next recorded call before skipping it.
         retention_s: How long finished runs stay in the store.
+        archive_retention_s: How long finished runs are kept if the store has an archive. 0 means a year for an archive
+            that `archive=` names, and `retention_s` for the default archive of an embedded store.
         idempotency_ttl_s: How long the id of a finished run stays reserved. It is never shorter than the retention.
         store_wait_s: How long to keep retrying when the store is unavailable.
         lease_ttl_s: How long after a coordinator's last heartbeat another coordinator may take over its runs.
@@ -135,14 +137,16 @@ class Limits:
     replay_idle_s: float = 2.0
 
     retention_s: int = 7 * 24 * 3600
+    archive_retention_s: int = 0
     idempotency_ttl_s: int = 30 * 24 * 3600
     store_wait_s: float = 30.0
     lease_ttl_s: float = 10.0
 
     def __post_init__(self) -> None:
         counts = ("max_step_blocks", "max_rollbacks", "max_worker_losses")
-        _check_numbers(self, may_be_zero={*counts, "verifier_retry_delay_s", "verifier_wait_s", "outage_retry_s"})
-        ceilings = {"max_payload_bytes": _MAX_PAYLOAD_BYTES, "retention_s": MAX_RETENTION_S, "idempotency_ttl_s": MAX_RETENTION_S}
+        _check_numbers(self, may_be_zero={*counts, "verifier_retry_delay_s", "verifier_wait_s", "outage_retry_s", "archive_retention_s"})
+        ceilings = dict.fromkeys(("retention_s", "archive_retention_s", "idempotency_ttl_s"), MAX_RETENTION_S)
+        ceilings["max_payload_bytes"] = _MAX_PAYLOAD_BYTES
         for name, ceiling in ceilings.items():
             if getattr(self, name) > ceiling:
                 raise InvalidConfig(f"Limits.{name} must be at most {ceiling:,}, got {getattr(self, name):,}.")

@@ -11,6 +11,7 @@ from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
 from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict, SettingsError
 
+from agentraft_ray._locations import open_location
 from agentraft_ray.checkpoint._redis_url import redact
 from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.errors import InvalidConfig
@@ -145,6 +146,13 @@ class ClusterSettings(LayeredSettings):
     durability: str = Field("fsync", description="The guarantee required of the store: fsync, replicated(n), memory or trust-server.")
     encryption_key: SecretStr | None = Field(None, description="A key of 32 bytes in base64 that encrypts records and blobs.")
     retention_s: int = Field(Limits.retention_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which finished runs stay in the store.")
+    archive: str = Field("", description="The directory or s3:// URL for finished runs, or 'off'. An embedded store has one by default.")
+    archive_retention_s: int = Field(
+        0,
+        ge=0,
+        le=MAX_RETENTION_S,
+        description="Seconds for which archived runs are kept. 0: a year, or retention_s in the default archive.",
+    )
     idempotency_ttl_s: int = Field(
         Limits.idempotency_ttl_s, ge=1, le=MAX_RETENTION_S, description="Seconds for which the id of a finished run stays reserved."
     )
@@ -177,6 +185,12 @@ class ClusterSettings(LayeredSettings):
         if value is not None and info.data.get("store", "embedded") != "embedded":
             raise ValueError("must be omitted with a store URL, because only store='embedded' uses it")
         return value
+
+    @field_validator("archive", mode="before")
+    @classmethod
+    def _resolve_archive(cls, value: object) -> object:
+        """Make a directory absolute, because actors have other working directories."""
+        return open_location(value).url if isinstance(value, str | Path) and value not in {"", "off"} else value
 
     @field_validator("max_group_workers")
     @classmethod
@@ -234,6 +248,8 @@ class ClusterOptions(TypedDict, total=False):
     durability: str
     encryption_key: SecretStr | str | None
     retention_s: int
+    archive: Path | str
+    archive_retention_s: int
     idempotency_ttl_s: int
     store_wait_s: float
     lease_ttl_s: float

@@ -51,7 +51,7 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
 
 def store_spec_of(settings: ClusterSettings, limits: Limits) -> StoreSpec:
     """The description of the store that the settings name. Raises InvalidConfig."""
-    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits}
+    words: dict[str, Any] = {"prefix": settings.prefix, "durability": settings.durability, "limits": limits, "archive": settings.archive}
     return StoreSpec.embedded(settings.directory, **words) if settings.store == "embedded" else StoreSpec.server(settings.store, **words)
 
 

@@ -67,6 +67,7 @@ def s3(s3_server: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> str:
         monkeypatch.delenv(name, raising=False)
     for name, value in s3_server.items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "none")  # AWS credentials would select Bedrock
     return f"s3://{BUCKET}/{secrets.token_hex(8)}"
 
 

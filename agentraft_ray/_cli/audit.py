@@ -1,4 +1,4 @@
-"""Commands that maintain a store: audit and prune."""
+"""Commands that maintain a store: archive, audit and prune."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from agentraft_ray._cli.options import Duration, client_of, json_option, store_o
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
 
 if TYPE_CHECKING:
-    from agentraft_ray.checkpoint import PruneReport
+    from agentraft_ray.checkpoint import ArchiveReport, PruneReport
     from agentraft_ray.client import AuditReport
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["audit", "prune"]
+__all__ = ["archive", "audit", "prune"]
 
 
 @click.command()
@@ -81,6 +81,32 @@ def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSett
     else:
         verb = "would be removed" if report.dry_run else "removed"
         printer.line(f"{count(report.runs, 'run')} {verb}, {report.freed_bytes / 1e6:,.1f} MB")
+
+
+@click.command()
+@click.option("--older-than", type=Duration(), default="0s", help="Only runs that finished at least this long ago: 90s, 12h, 7d.")
+@json_option
+@store_options
+def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None:
+    """Move finished runs to the archive now, and delete expired archive files.
+
+    Processes that execute runs do this automatically once enough runs have finished to fill a file.
+
+    \b
+    Examples:
+      agentraft archive
+      AGENTRAFT_ARCHIVE=s3://bucket/runs agentraft archive --older-than 1h
+    """
+
+    async def move() -> ArchiveReport:
+        async with client_of(place, follows=True) as client:
+            return await client.archive(older_than_s=older_than)
+
+    report = asyncio.run(move())
+    if printer.as_json:
+        printer.document(report)
+    else:
+        printer.line(f"{count(report.runs, 'run')} archived in {count(report.files, 'file')}, {report.file_bytes / 1e6:,.1f} MB")
 
 
 async def _audited(

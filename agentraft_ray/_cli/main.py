@@ -48,6 +48,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
     },
     "Care": {
         "audit": _Command("audit", "audit", "Check logs: hash chain, certificates, outputs."),
+        "archive": _Command("audit", "archive", "Move finished runs to the archive."),
         "prune": _Command("audit", "prune", "Remove the logs of finished runs."),
         "doctor": _Command("doctor", "doctor", "Say what is missing here, and how to fix it."),
         "bench": _Command("doctor", "bench", "Measure the store and the runtime here."),

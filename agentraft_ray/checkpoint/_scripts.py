@@ -14,19 +14,21 @@ from agentraft_ray.checkpoint.base import (
     Answer,
     AnswerKind,
     AppendEntry,
+    ArchivePointer,
     NewRun,
     RunMeta,
 )
 from agentraft_ray.errors import ForeignKey, StoreError
 
 __all__ = [
-    "COUNT",
     "DENIED",
     "DOCUMENTS",
     "FIELDS",
     "INDEX",
+    "INDEX_FUNCTIONS",
     "KEEP_SAVED",
     "NOTIFY",
+    "POINTER",
     "RELEASE",
     "RENEW",
     "REVOKED",
@@ -68,6 +70,8 @@ class Op:
     META = b"\x05"
     PUT = b"\x06"
     SWAP = b"\x07"
+    ARCHIVE = b"\x08"
+    RESTORE = b"\x09"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
@@ -82,7 +86,7 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
 
 # The keys of the index of runs (`Keys.index`) are the last five of a script. Scores are the server's time in microseconds. Those of
 # EXPIRY are the times at which logs expire, in milliseconds, because each writer may have its own retention.
-_INDEX_KEYS = """
+INDEX_FUNCTIONS = """
 local EXPIRY, FAILED, CANCELLED, OPEN, FINISHED, now = KEYS[#KEYS - 4], KEYS[#KEYS - 3], KEYS[#KEYS - 2], KEYS[#KEYS - 1], KEYS[#KEYS]
 
 local function next_score()
@@ -134,9 +138,11 @@ local function list_finished(entries)
 end
 """
 
-# KEYS: the index. Returns 1 if expired entries remain and it must be called again, else 0; then the sizes of the finished parts.
-COUNT = f"""{_INDEX_KEYS}
-return {{unlist_expired() and 1 or 0, redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED), redis.call('ZCARD', CANCELLED)}}
+# KEYS: tombstone. Returns its pointer into the archive, if it has one that has not expired.
+POINTER = """
+local packed = redis.pcall('GET', KEYS[1])
+local ok, stone = pcall(cmsgpack.unpack, type(packed) == 'string' and packed)
+return ok and type(stone) == 'table' and #stone == 7 and redis.call('TIME')[1] * 1000 < tonumber(stone[7]) and stone[6]
 """
 
 # KEYS: hashes. ARGV: fields. Returns the values of each hash; a key of another type has none.
@@ -157,7 +163,7 @@ return found
 # renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
 # earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
 # is tried again after its end. "finish" and "keep" are followed by the milliseconds until the log expires, and the outcome.
-INDEX = f"""{_INDEX_KEYS}
+INDEX = f"""{INDEX_FUNCTIONS}
 local GRACE, entries = tonumber(ARGV[1]), {{}}
 
 local function list_entries()
@@ -201,13 +207,17 @@ return 1
 #          if wide: outcome, blobs, needed blobs, taken commands
 #   ADMIT  admission, records, head, nonce, owner token, append id, label, blobs
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
-#   DELETE, META  nothing
+#   DELETE the pointer of an archived run, or ''
+#   META   nothing
+#   ARCHIVE head, pointer, expiry of the file (ms)    1 = the tombstone has this pointer now; 0 = the run has changed
+#   RESTORE pointer, label, committed steps, records, blobs
 #   PUT    name, data
 #   SWAP   expected version, new version, list of field, value ...; its one key is the table, whose field '' is the version
 # KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
 # or that of the documents for PUT. Then those of the index.
 # Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
-# ADMIT for a run that exists, answer {created, token, index, head, status, admission, outcome, expired, size}.
+# ADMIT for a run that exists, answer {created, token, index, head, status, admission, outcome, expired, size}, and the pointer of
+# an archived run. A tombstone is {admission, outcome, head, token, append id}, and for an archived run its pointer and expiry.
 _TRANSITION = """
 local KEYS, HAS_INDEX, STATUS = KEYS, ARGV[6] == '1', {'open', 'parked', 'finished'}
 local RETENTION_MS, TOMBSTONE_MS, INBOX_MAX = ARGV[1], ARGV[2], tonumber(ARGV[3])
@@ -266,8 +276,15 @@ local function read_tombstone(at)
   end
   if type(packed) == 'table' then return nil, failed(packed.err, KEYS[at + 2]) end
   local ok, stone = pcall(cmsgpack.unpack, packed)
-  if not ok or type(stone) ~= 'table' or #stone ~= 5 then return nil, {'foreign', KEYS[at + 2]} end
-  return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4], last = stone[5]}
+  if not ok or type(stone) ~= 'table' or (#stone ~= 5 and #stone ~= 7) then return nil, {'foreign', KEYS[at + 2]} end
+  local pointer = stone[6] and tonumber(ms_from_now(0)) < tonumber(stone[7]) and stone[6] or nil
+  return {admission = stone[1], outcome = stone[2], head = stone[3], token = stone[4], last = stone[5], pointer = pointer, ends = stone[7]}
+end
+
+local function write_tombstone(at, stone, pointer, ends)
+  local ttl_ms = math.max(call('PTTL', KEYS[at + 2]), (ends or stone.ends) - ms_from_now(0), 1)
+  local packed = cmsgpack.pack({stone.admission, stone.outcome, stone.head, stone.token, stone.last, pointer, ends})
+  call('SET', KEYS[at + 2], packed, 'PX', format('%d', ttl_ms))
 end
 
 local function describe(at, created)
@@ -278,7 +295,7 @@ local function describe(at, created)
     return problem or {created, m[1], index, m[2], m[3], m[4], m[5] or '', 0, tonumber(m[6])}
   end
   local stone, problem = read_tombstone(at)
-  if stone then return {0, stone.token, 0, stone.head, 'finished', stone.admission, stone.outcome, 1, 0} end
+  if stone then return {0, stone.token, 0, stone.head, 'finished', stone.admission, stone.outcome, 1, 0, stone.pointer} end
   return problem or {'missing'}
 end
 
@@ -451,15 +468,50 @@ local function push()
 end
 
 local function delete()
-  local at = take_keys(6)
+  local at, pointer = take_keys(6), take()
   local m = redis.pcall('HMGET', KEYS[at], 'status', 'size')
   if m.err then return failed(m.err, KEYS[at]) end
-  if not m[1] then return 0 end
+  if not m[1] then
+    local stone = read_tombstone(at)
+    if not stone or not stone.pointer then return 0 end
+    if stone.pointer ~= pointer then return {'archived', stone.pointer, stone.outcome} end
+    call('UNLINK', KEYS[at])  -- so that a full server accepts the next write
+    write_tombstone(at, stone)
+    return 0
+  end
   if m[1] ~= 'finished' then return {'unfinished', m[1]} end
   local problem = foreign(KEYS[at + 1], 'list') or foreign_among(at)
   if problem then return problem end
   redis.call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
   return tonumber(m[2])
+end
+
+-- A restored run rejects the file that it came from: that file may be deleted.
+local function archive()
+  local at, head, pointer, ends = take_keys(6), take(), take(), take()
+  local m = try('HMGET', KEYS[at], 'admission', 'outcome', 'head', 'token', 'last', 'status', 'restored')
+  if not m[1] then
+    local stone = read_tombstone(at)
+    return stone and stone.pointer == pointer and 1 or 0
+  end
+  if m[6] ~= 'finished' or m[3] ~= head or m[7] == pointer or foreign_among(at) then return 0 end
+  call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
+  write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5]}, pointer, ends)
+  return 1
+end
+
+local function restore()
+  local at, pointer, label, committed, records, blobs = take_keys(6), take(), take(), take(), take_list(), take_list()
+  local stone = try('EXISTS', KEYS[at]) == 0 and read_tombstone(at)
+  if not stone or stone.pointer ~= pointer then return 0 end
+  local problem = foreign(KEYS[at + 1], 'none') or foreign_among(at)
+  if problem then return problem end
+  local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
+  call('HSET', KEYS[at], 'token', stone.token, 'last', stone.last, 'status', 'finished', 'head', stone.head, 'size', size,
+    'admission', stone.admission, 'outcome', stone.outcome, 'committed', committed, 'label', label, 'restored', pointer)
+  for _, k in ipairs({at, at + 1, at + 3}) do call('PEXPIREAT', KEYS[k], stone.ends) end
+  write_tombstone(at, stone)
+  return 1
 end
 
 local function meta() return describe(take_keys(3), 0) end
@@ -484,7 +536,7 @@ local function swap()
   return 1
 end
 
-local ops, answers = {append, admit, push, delete, meta, put, swap}, {}
+local ops, answers = {append, admit, push, delete, meta, put, swap, archive, restore}, {}
 for i = 1, tonumber(ARGV[4]) do
   cursor = cursor + 1
   answers[i] = ops[byte(items, cursor - 1)]()
@@ -492,7 +544,7 @@ end
 list_ended()
 return answers
 """
-TRANSITION = _INDEX_KEYS + _TRANSITION
+TRANSITION = INDEX_FUNCTIONS + _TRANSITION
 
 REVOKED = b"revoked"
 """The value of a lease that was revoked; "1" for others."""
@@ -525,7 +577,7 @@ local key, denied = KEYS[1], {}
 if not redis.acl_check_cmd then return denied end
 for _, words in ipairs({
   {'TYPE', key}, {'EXISTS', key}, {'GET', key}, {'SET', key, '1', 'PX', '1'}, {'PEXPIRE', key, '1'}, {'PERSIST', key},
-  {'UNLINK', key}, {'DEL', key}, {'PEXPIREAT', key, '1'}, {'PTTL', key}, {'ZCARD', key},
+  {'UNLINK', key}, {'DEL', key}, {'PEXPIREAT', key, '1'}, {'PTTL', key}, {'ZCARD', key}, {'HINCRBY', key, '1', '1'},
   {'HMGET', key, '1'}, {'HGET', key, '1'}, {'HSET', key, '1', '1'}, {'HSETNX', key, '1', '1'}, {'HDEL', key, '1'}, {'HLEN', key},
   {'HGETALL', key}, {'HEXISTS', key, '1'}, {'LLEN', key}, {'LRANGE', key, '0', '1'}, {'LINDEX', key, '0'}, {'RPUSH', key, '1'},
   {'LPOS', key, '1'}, {'ZADD', key, '1', '1'}, {'ZREM', key, '1'}, {'ZSCORE', key, '1'}, {'ZRANGE', key, '0', '1'},
@@ -583,6 +635,8 @@ class Keys:
             "finished": self.finished,
         }
         self.index = (f"{prefix}:{{runs}}:expiry", *self.parts.values())
+        self.catalog = f"{prefix}:{{runs}}:catalog"
+        self.archiver = f"{prefix}:{{runs}}:archiver"
         self.documents = f"{prefix}:{{{DOCUMENTS}}}"
 
     def run(self, run_id: str) -> RunKeys:
@@ -617,7 +671,7 @@ class Keys:
 
     def is_ours(self, key: str) -> bool:
         """Whether a key is one that this registry can make."""
-        if key in {*self.index, self.documents}:
+        if key in {*self.index, self.catalog, self.archiver, self.documents}:
             return True
         head, _, rest = key.partition(":{")
         inside, _, suffix = rest.partition("}")
@@ -692,7 +746,11 @@ def meta_of(run_id: str, reply: list[Any], url: str) -> RunMeta | None:
         if reply[0] == b"missing":
             return None
         raise refused(run_id, reply, url)
-    _, token, index, head, status, admission, outcome, expired, size = reply
+    _, token, index, head, status, admission, outcome, expired, size, *more = reply
+    if more and (pointer := ArchivePointer.decode(more[0])):
+        return RunMeta(
+            _token(token), pointer.record_count, head, "finished", admission, outcome.decode(), False, pointer.size_bytes, pointer
+        )
     return RunMeta(_token(token), index, head, status.decode(), admission, outcome.decode(), bool(expired), size)
 
 

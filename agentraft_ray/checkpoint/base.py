@@ -29,6 +29,8 @@ __all__ = [
     "Answer",
     "AnswerKind",
     "AppendEntry",
+    "ArchivePointer",
+    "ArchiveReport",
     "Checkpoint",
     "CheckpointStore",
     "Command",
@@ -59,10 +61,31 @@ MAX_QUEUE_ENTRIES = 50_000
 """The number of entries that the queue of an owner keeps. Older entries are dropped."""
 
 
+class ArchivePointer(NamedTuple):
+    """The place of an archived run: the name of its file without `.parquet`, its row, and the size of its log."""
+
+    file: str
+    row: int
+    record_count: int
+    size_bytes: int
+
+    def encode(self) -> bytes:
+        """Return the pointer as a tombstone holds it."""
+        return " ".join(map(str, self)).encode()
+
+    @classmethod
+    def decode(cls, data: bytes | None) -> ArchivePointer | None:
+        """Return the pointer that `encode` encoded, or None for no data."""
+        if not data:
+            return None
+        file, *numbers = data.decode().split()
+        return cls(file, *map(int, numbers))
+
+
 class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A run as the store sees it. `index` = number of records; `head` = hash chain over them; `admission` = digest of the
     task; `outcome` is "" until the run finished; `expired` = only the tombstone is left (index 0); `size_bytes` counts
-    records and blobs."""
+    records and blobs. `archived` is set if the log is in the archive, from where the store reads it."""
 
     token: OwnerToken
     index: int
@@ -72,6 +95,7 @@ class RunMeta(msgspec.Struct, frozen=True, array_like=True, gc=False):
     outcome: str = ""
     expired: bool = False
     size_bytes: int = 0
+    archived: ArchivePointer | None = None
 
 
 class Admission(NamedTuple):
@@ -422,6 +446,15 @@ class RunStore(ABC):
     async def delete_run(self, run_id: str) -> int:
         """Remove a finished run's log and blobs but its tombstone; the bytes freed. Raises StoreError if it is not finished."""
 
+    async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
+        """Move the runs that finished at least `older_than_s` ago to the archive, and delete expired files.
+
+        Raises:
+            InvalidConfig: The store has no archive.
+            StoreUnavailable: The archive cannot be written. The runs stay in the store.
+        """
+        raise InvalidConfig(f"An archive requires a Redis or embedded store, got {type(self).__name__}.")
+
     @abstractmethod
     async def put_document(self, name: str, data: bytes) -> None:
         """Store a small document under a name, over the last one; durable on return, as an append is.
@@ -494,6 +527,15 @@ def revoked(owner: str) -> OwnershipLost:
     return OwnershipLost(
         f"the lease of coordinator {owner} was revoked: it counts as dead and must stop; its runs continue elsewhere", owner=owner
     )
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveReport:
+    """The number of runs that were moved to the archive, and the number and total size of their files."""
+
+    runs: int
+    files: int
+    file_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import secrets
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping, Sequence
@@ -19,6 +20,9 @@ from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._archive_schedule import ArchiveSchedule
+from agentraft_ray.checkpoint._archived_runs import ArchivedRuns, archive_settings, limits_for_writes
+from agentraft_ray.checkpoint._archiver import Archiver, Metas
 from agentraft_ray.checkpoint._connections import OwnServer, ServerConnections, StoreRetries, as_lost, is_foreign_type, pack
 from agentraft_ray.checkpoint._group_commit import CommitTally, GroupCommit, Write, one_write
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
@@ -26,7 +30,6 @@ from agentraft_ray.checkpoint._redis_client import connect
 from agentraft_ray.checkpoint._redis_durability import Barrier, Durability, parse_durability, verify_durability
 from agentraft_ray.checkpoint._redis_url import parse_url
 from agentraft_ray.checkpoint._scripts import (
-    COUNT,
     DENIED,
     DOCUMENTS,
     FIELDS,
@@ -56,7 +59,10 @@ from agentraft_ray.checkpoint.base import (
     MAX_QUEUE_ENTRIES,
     Admission,
     Answer,
+    AnswerKind,
     AppendEntry,
+    ArchivePointer,
+    ArchiveReport,
     Command,
     NewRun,
     RunBrief,
@@ -70,6 +76,7 @@ from agentraft_ray.checkpoint.base import (
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.memory import inbox_full
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
+from agentraft_ray.extras import require_extra
 from agentraft_ray.limits import Limits
 
 __all__ = ["LoopState", "RedisCheckpointStore", "ServerAddress", "ServerCalls"]
@@ -80,6 +87,9 @@ _VISIT_S = 1.0  # without reading
 _MAX_QUEUE_READERS = 1_024  # owners on one event loop that block on their queues, each on its own connection
 _QUEUE_BATCH = 1_000
 _QUEUE_TTL_MS = 600_000
+_MAX_ARCHIVE_READS = 4
+_MAX_RESTORES = 5  # of one run, which an archiver may take again before it is reopened
+_LOCK_POLL_S = 0.05
 _RESERVED = 3  # connections that reads leave free: for the writer, the check of its durability, and leases
 
 
@@ -93,6 +103,8 @@ class LoopState:
     leases: asyncio.Semaphore
     guard: AsyncGenerator[None, None]
     queues: ServerConnections
+    archive_writer: GroupCommit  # its writes free memory, so they must not queue behind those that wait for memory
+    archive_reads: asyncio.Semaphore
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +129,7 @@ class ServerCalls:
         self._address = address
         self._keys = keys
         self._limits = limits
+        self._wait_ms = int(min(2.0, address.timeout_s / 2) * 1000)
         self.tally = CommitTally()
         self._loops: dict[asyncio.AbstractEventLoop, LoopState] = {}
         self._loops_lock = threading.Lock()
@@ -131,13 +144,15 @@ class ServerCalls:
         here = self._loops.get(loop)
         if here is not None:
             return here
-        timeout_s, most = self._address.timeout_s, self._address.max_connections
+        most = self._address.max_connections
         connections = ServerConnections(self._connect(blocking=False, max_connections=most), self.verify, self.revive)
-        wait_ms = int(min(2.0, timeout_s / 2) * 1000)
+        wait_ms = self._wait_ms
         writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms)
         queues = ServerConnections(self._connect(blocking=False, max_connections=_MAX_QUEUE_READERS), self.verify, self.revive)
         guard = _closing(connections, queues)
-        here = LoopState(connections, writer, asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(1), guard, queues)
+        archive_writer = GroupCommit(connections, self._keys, self._limits, self.shown_url, CommitTally(), wait_ms)
+        reads, archive_reads = asyncio.Semaphore(most - _RESERVED), asyncio.Semaphore(_MAX_ARCHIVE_READS)
+        here = LoopState(connections, writer, reads, asyncio.Semaphore(1), guard, queues, archive_writer, archive_reads)
         with self._loops_lock:
             self._loops = {one: held for one, held in self._loops.items() if not one.is_closed()} | {loop: here}
         # An event loop closes its asynchronous generators when it ends: a store that was not closed then closes its sockets.
@@ -167,6 +182,7 @@ class ServerCalls:
         with self._loops_lock:
             here = self._loops.pop(asyncio.get_running_loop(), None)
         if here is not None:
+            await here.archive_writer.settled()
             await here.writer.settled()
             await here.guard.aclose()
         if self._address.server is not None:
@@ -216,13 +232,17 @@ class ServerCalls:
 
         await self.read(load, "")
 
-    async def ask_as_writer(self, key: str, command: bytes) -> Any:
+    async def write_script(self, script: str, keys: Sequence[str], args: Sequence[Any]) -> Any:
+        """Run a repeatable script in the slot of the index of runs. Its writes are durable on return."""
+        return await self.ask_as_writer(keys[0], pack("EVAL", script, len(keys), *keys, *args), self._wait_ms, self._keys.barrier("runs"))
+
+    async def ask_as_writer(self, key: str, command: bytes, wait_ms: int = 0, mark: str = "") -> Any:
         """Make a repeatable call over the connection that writes, which connects it and has its durability checked."""
         here = await self.here()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
         while True:
             try:
-                reply = await _heeding_cancellation(here.connections.exchange(key, command))
+                reply = await _heeding_cancellation(here.connections.exchange(key, command, wait_ms, mark))
                 if isinstance(reply, Exception):
                     raise reply
                 return reply
@@ -305,42 +325,32 @@ async def _closing(*connections: ServerConnections) -> AsyncGenerator[None, None
 
 
 _CHUNK = 500  # runs looked at in one round trip of a sweep
+_MIN_CHUNK = 50  # some entries may be stale
 
 
 class RunIndex:
     """A sorted set for each `RunPart`, scored by the server's time in microseconds. Entries are hints, which readers correct."""
 
-    def __init__(self, calls: ServerCalls, keys: Keys) -> None:
+    def __init__(self, calls: ServerCalls, keys: Keys, metas: Metas) -> None:
         self._calls = calls
+        self._metas = metas
         self._keys = keys
 
     async def open_runs(self) -> list[str]:
         """See `RunStore.open_runs`."""
-        here = await self._indexed()
+        here = await self.indexed()
         key = self._keys.open
         found: list[str] = []
         for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
             found += await self._in_part(here, "unfinished", names)
         return found
 
-    async def finished_runs(self, older_than_s: float) -> list[str]:
-        """See `RunStore.finished_runs`. Reads the open ones first: the end of a run moves it only soon after."""
-        await self.open_runs()
-        here = await self._indexed()
-        seconds, micros = await self._calls.read(lambda client: client.time(), "")
-        before = seconds * 1_000_000 + micros - int(older_than_s * 1_000_000)
-        key = self._keys.finished
-        found: list[str] = []
-        for names in _chunks(await self._calls.read(lambda client: client.zrangebyscore(key, "-inf", before), key)):
-            found += await self._in_part(here, "finished", names)
-        return found
-
     async def list_labels(self, part: RunPart, count: int, before: RunPlace | None) -> list[tuple[RunPlace, bytes]]:
         """See `RunStore.list_labels`."""
-        here = await self._indexed()
+        here = await self.indexed()
         found: list[tuple[RunPlace, bytes]] = []
         while len(found) < count:
-            places = await self._places(self._keys.parts[part], min(_CHUNK, count), before)
+            places = await self._places(self._keys.parts[part], min(_CHUNK, max(count, _MIN_CHUNK)), before)
             if not places:
                 break
             before = places[-1]
@@ -348,15 +358,7 @@ class RunIndex:
             found += [(place, labels[place.run_id]) for place in places if place.run_id in labels]
         return found[:count]
 
-    async def count_finished(self) -> dict[RunPart, int]:
-        """See `RunStore.count_finished`."""
-        await self._indexed()
-        while True:
-            has_more, finished, failed, cancelled = await self._calls.run_script(COUNT, self._keys.index, ())
-            if not has_more:
-                return {"finished": finished, "failed": failed, "cancelled": cancelled}
-
-    async def _indexed(self) -> LoopState:
+    async def indexed(self) -> LoopState:
         """Waits until the index has all entries of this process."""
         here = await self._calls.here()
         await here.writer.indexed()
@@ -377,17 +379,27 @@ class RunIndex:
     async def _in_part(self, here: LoopState, part: RunPart, run_ids: Sequence[str], *, with_labels: bool = False) -> dict[str, bytes]:
         """Return the runs that belong to this part, and their labels if requested. The others are queued for their move."""
         found: dict[str, bytes] = {}
+        absent = []
         fields = ("status", "label") if with_labels else ("status",)
         for run_id, values in zip(run_ids, await self.fields(run_ids, fields), strict=True):
             status = values[0] if values else None
             if status is not None and (status == b"finished") == (part != "unfinished"):
                 found[run_id] = values[1] or b"" if with_labels else b""
+            elif part != "unfinished" and status is None:
+                absent.append(run_id)
             elif part != "unfinished":
-                here.writer.note("drop" if status is None else "reopen", run_id)
+                here.writer.note("reopen", run_id)
             elif status is None:
                 here.writer.note("sweep", run_id)
             else:
                 await self._note_end(here, run_id)
+        for run_id, meta in zip(absent, await self._metas(absent), strict=True):
+            if isinstance(meta, RunMeta) and not meta.expired:  # it is on its way to or from the archive
+                found[run_id] = b""
+            elif isinstance(meta, RunMeta | ForeignKey | None):
+                here.writer.note("drop", run_id)
+            else:
+                raise meta
         return found
 
     async def _note_end(self, here: LoopState, run_id: str) -> None:
@@ -435,6 +447,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     `durability` is a promise that is checked at every connect: "fsync", "replicated(n)", "memory" or "trust-server". `server` is an
     embedded server that is joined, left, and restarted when it has ended. Nothing is connected before the first call. Raises InvalidConfig
     for a URL, prefix or durability that cannot be.
+
+    `archive` is the directory or `s3://` URL to which finished runs are moved, or "off". An embedded store
+    archives to `archive` in its data directory by default, if the extra `archive` is installed. Archived
+    runs can be read without this setting. See docs/archive.md.
     """
 
     def __init__(
@@ -447,6 +463,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         max_connections: int = 16,
         timeout_s: float = 5.0,
         server: OwnServer | None = None,
+        archive: str | os.PathLike[str] | None = None,
         **options: Any,
     ) -> None:
         if not prefix or any(char in prefix for char in "{}* \n"):
@@ -456,8 +473,14 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         self.limits = limits or Limits()
         self.keys = Keys(prefix)
         address = ServerAddress(url, parse_durability(durability), max_connections, timeout_s, options, server)
-        self._calls = ServerCalls(address, self.keys, self.limits)
-        self._index = RunIndex(self._calls, self.keys)
+        self.archive = archive_settings(archive, server.directory if isinstance(server, EmbeddedServer) else None, self.limits)
+        self._calls = calls = ServerCalls(address, self.keys, limits_for_writes(self.archive, self.limits))
+        self._index = RunIndex(calls, self.keys, self.metas)
+        self._archived = ArchivedRuns(calls, self.keys, self.archive.location)
+        self._archiver = Archiver(calls, self.keys, self._archived, self.metas, self.archive, self.limits.lease_ttl_s)
+        self._schedule = ArchiveSchedule(
+            self._archiver, self._archived.catalog, calls, self.keys, self.metas, self.archive, self.limits.retention_s
+        )
 
     @classmethod
     def embedded(cls, directory: Path | str | None = None, **options: Any) -> Self:
@@ -475,7 +498,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def open(self) -> None:
         """See `RunStore.open`. Raises ForeignKey, and StoreError where the user lacks a permission."""
         await self._calls.revive()
-        for key, ours in (*((key, b"zset") for key in self.keys.index), (self.keys.documents, b"hash")):
+        for key, ours in (*((key, b"zset") for key in self.keys.index), (self.keys.documents, b"hash"), (self.keys.catalog, b"hash")):
             kind = await self._calls.ask_as_writer(key, pack("TYPE", key))
             if kind not in {b"none", ours}:
                 raise ForeignKey(f"key {key!r} holds a {kind.decode()}, which is not ours; choose another prefix=", key=key)
@@ -488,6 +511,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def close(self) -> None:
         """See `RunStore.close`."""
+        await self._schedule.stop()
+        self._archived.clear_caches()
         await self._calls.close()
 
     # --- writing -------------------------------------------------------------------------------------------------------------
@@ -520,7 +545,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             return error
         if answer.meta.expired:
             here.writer.note("drop", run_id)
-        elif answer.meta.status == "finished":
+        elif answer.meta.status == "finished" and answer.meta.archived is None:
             here.writer.note_end("keep", run_id, answer.meta.outcome)
         return answer
 
@@ -533,6 +558,33 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
         """See `RunStore.append_many`."""
+        answers = await self._send_appends(entries)
+        for position, entry in enumerate(entries):
+            if entry.reopens:
+                try:
+                    answers[position] = await self._reopen_archived(entry, answers[position])
+                except StoreError as error:
+                    answers[position] = error
+        return answers
+
+    async def _reopen_archived(self, entry: AppendEntry, answer: Answer | StoreError) -> Answer | StoreError:
+        """Restore a run whose reopening found only a tombstone, and send the entry again."""
+        for _ in range(_MAX_RESTORES):
+            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.FINISHED:
+                return answer
+            meta = await self.meta(entry.run_id)
+            if meta is None or meta.expired:
+                return answer
+            if meta.archived is not None:
+                await self._archived.restore(entry.run_id, meta.archived)
+            [answer] = await self._send_appends([entry])
+        if isinstance(answer, Answer) and answer.kind is AnswerKind.FINISHED:
+            raise StoreUnavailable(
+                f"Run {entry.run_id!r} was archived again before it could be reopened. Try again.", url=self._calls.shown_url
+            )
+        return answer
+
+    async def _send_appends(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
         if not entries:
             return []
         run_ids = check_run_ids([entry.run_id for entry in entries])
@@ -583,14 +635,38 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def delete_run(self, run_id: str) -> int:
         """See `RunStore.delete_run`."""
-        here = await self._calls.here()
-        reply = await here.writer.submit(one_write(Op.DELETE, run_id, (), self.keys.run(check_run_id(run_id))))
+        here, keys = await self._calls.here(), self.keys.run(check_run_id(run_id))
+        reply = await here.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
+        pointer, is_last = None, False
+        while isinstance(reply, list) and reply[0] == b"archived" and (pointer := ArchivePointer.decode(reply[1])):
+            is_last = await self._archived.catalog.withdraw(pointer.file, run_id, reply[2].decode(), to_index=False)
+            reply = await here.writer.submit(one_write(Op.DELETE, run_id, (reply[1],), keys))
         if isinstance(reply, list):
             if reply[0] == b"unfinished":
                 raise StoreError(f"run {run_id!r} is {reply[1].decode()}, so its log stays; cancel it first", run_id=run_id)
             raise refused(run_id, reply, self._calls.shown_url)
         here.writer.note("drop", run_id)
-        return int(reply)
+        if is_last:
+            await self._archiver.delete_withdrawn()
+        return int(reply) if pointer is None else pointer.size_bytes
+
+    async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
+        """See `RunStore.archive_finished`. Waits while another process archives."""
+        if not self.archive.is_written:
+            require_extra("An archive of finished runs", "archive")
+            raise InvalidConfig("This store has no archive. Set archive to a directory or an s3:// URL that every client can read.")
+        await self._index.open_runs()  # which moves the runs whose end is not indexed yet
+        await self._index.indexed()
+        try:
+            while True:
+                async with self._archiver.lock() as is_held:
+                    if is_held:
+                        await self._archiver.delete_expired()
+                        return await self._archiver.archive(older_than_s)
+                await asyncio.sleep(_LOCK_POLL_S)
+        except OSError as error:
+            url = self._archiver.files.location.url
+            raise StoreUnavailable(f"Finished runs stay in the store, because archiving them to {url} failed: {error}", url=url) from error
 
     # --- reading -------------------------------------------------------------------------------------------------------------
 
@@ -632,32 +708,49 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if count == 0:
             return []
         key, last = self.keys.run(run_id).log, -1 if count is None else start + count - 1
-        return list(await self._calls.read(lambda client: client.lrange(key, start, last), key))
+        return list(
+            await self._read(
+                run_id, key, lambda client: client.lrange(key, start, last), lambda at: self._archived.records(at, start, count)
+            )
+        )
 
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
         """See `RunStore.blob`."""
         key = self.keys.run(run_id).blobs
-        found: bytes | None = await self._calls.read(lambda client: client.hget(key, name), key)
-        return found
+        return await self._read(run_id, key, lambda client: client.hget(key, name), lambda at: self._archived.blobs(at, name).get(name))
 
     def read_blocking(self, run_id: str, index: int) -> bytes | None:
         """See `RunStore.read_blocking`."""
-        key = self.keys.run(run_id).log
-        found: bytes | None = self._calls.read_blocking(lambda client: client.lindex(key, index), key)
-        return found
+        return next(iter(self.read_many_blocking(run_id, index, 1)), None)
 
     def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
         """See `RunStore.read_many_blocking`."""
         if count <= 0:
             return []
-        key = self.keys.run(run_id).log
-        return list(self._calls.read_blocking(lambda client: client.lrange(key, start, start + count - 1), key))
+        key, last = self.keys.run(run_id).log, start + count - 1
+        return list(
+            self._read_blocking(
+                run_id, key, lambda client: client.lrange(key, start, last), lambda at: self._archived.records(at, start, count)
+            )
+        )
 
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
         """See `RunStore.blob_blocking`."""
         key = self.keys.run(run_id).blobs
-        found: bytes | None = self._calls.read_blocking(lambda client: client.hget(key, name), key)
-        return found
+        return self._read_blocking(run_id, key, lambda client: client.hget(key, name), lambda at: self._archived.blobs(at, name).get(name))
+
+    async def _read(self, run_id: str, key: str, on_server: Callable[[Any], Awaitable[T]], in_archive: Callable[[ArchivePointer], T]) -> T:
+        """Read from the server, or else from the archive. Without a pointer, read again: the run may have been restored meanwhile."""
+        if found := await self._calls.read(on_server, key):
+            return found
+        pointer = await self._archived.pointer(run_id)
+        return await (self._calls.read(on_server, key) if pointer is None else self._archived.run(in_archive, pointer))
+
+    def _read_blocking(self, run_id: str, key: str, on_server: Callable[[Any], T], in_archive: Callable[[ArchivePointer], T]) -> T:
+        if found := self._calls.read_blocking(on_server, key):
+            return found
+        pointer = self._archived.pointer_blocking(run_id)
+        return self._calls.read_blocking(on_server, key) if pointer is None else in_archive(pointer)
 
     async def inbox(self, run_id: str) -> list[Command]:
         """See `RunStore.inbox`."""
@@ -691,7 +784,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def finished_runs(self, older_than_s: float = 0) -> list[str]:
         """See `RunStore.finished_runs`."""
-        return await self._index.finished_runs(older_than_s)
+        await self._index.open_runs()  # which moves the runs whose end is not indexed yet
+        await self._index.indexed()
+        seconds, micros = await self._calls.read(lambda client: client.time(), "")
+        found = [RunPlace(seconds * 1_000_000 + micros - int(older_than_s * 1_000_000) + 1, "")]
+        while places := await self.list_runs("finished", _CHUNK, found[-1]):
+            found += places
+        return [place.run_id for place in found[:0:-1]]
 
     async def list_runs(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[RunPlace]:
         """See `RunStore.list_runs`."""
@@ -699,11 +798,17 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def list_labels(self, part: RunPart, count: int, before: RunPlace | None = None) -> list[tuple[RunPlace, bytes]]:
         """See `RunStore.list_labels`."""
-        return await self._index.list_labels(part, count, before)
+        indexed = await self._index.list_labels(part, count, before)
+        return indexed if part == "unfinished" else await self._archived.merge(indexed, part, count, before)
 
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
         """See `RunStore.briefs`."""
+        pointers = [meta.archived for _, meta in runs if meta.archived is not None]
+        archived = iter(await self._archived.run(self._archived.briefs, pointers) if pointers else ())
+        stored = iter(await self._briefs([run for run in runs if run[1].archived is None]))
+        return [next(stored if meta.archived is None else archived) for _, meta in runs]
 
+    async def _briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
         async def ask(client: Any) -> list[Any]:
             pipeline = client.pipeline(transaction=False)
             for run_id, meta in runs:
@@ -720,7 +825,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def count_finished(self) -> dict[RunPart, int]:
         """See `RunStore.count_finished`."""
-        return await self._index.count_finished()
+        await self._index.indexed()
+        return (await self._archived.catalog.survey()).counts()
 
     # --- leases --------------------------------------------------------------------------------------------------------------
 
@@ -728,6 +834,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """See `RunStore.renew_lease`."""
         if not await self._calls.run_script(RENEW, (self.keys.lease(owner),), (max(1, int(ttl_s * 1000)),), lease=True):
             raise revoked(owner)
+        self._schedule.keep_active()  # the processes that hold leases are those that finish runs
 
     async def release_lease(self, owner: str) -> None:
         """See `RunStore.release_lease`."""

@@ -184,12 +184,15 @@ class ChangeFeed:
 
     async def _newly_ended(self, is_first: bool) -> list[str]:
         """Runs that have finished since the last scan."""
-        newest = await self._logs.store.list_runs("finished", _CHUNK)
-        until, self._ended_until = self._ended_until, newest[0] if newest else self._ended_until
-        if is_first:
-            self._ended |= {run_id: meta.index for run_id, meta in await self._metas([place.run_id for place in newest])}
-            return []
-        return [place.run_id for place in newest if (until is None or place > until) and place.run_id not in self._ended]
+        until = self._ended_until
+        for count in (1, _CHUNK // 10 + 1, _CHUNK):  # older runs may be in the archive
+            newest = await self._logs.store.list_runs("finished", count)
+            if is_first or len(newest) < count or (until is not None and newest[-1] <= until):
+                break
+        self._ended_until = newest[0] if newest else until
+        return (
+            [] if is_first else [place.run_id for place in newest if (until is None or place > until) and place.run_id not in self._ended]
+        )
 
     def _note_end(self, run_id: str, meta: RunMeta) -> None:
         _remember(self._ended, run_id, meta.index)

@@ -43,7 +43,7 @@ from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray.batch._batch import AsyncBatch, list_batches
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint._codec import decode_output
-from agentraft_ray.checkpoint.base import Command, PruneReport, RunMeta, RunStore, prune
+from agentraft_ray.checkpoint.base import ArchiveReport, Command, PruneReport, RunMeta, RunStore, prune
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
 from agentraft_ray.client import _audit as auditing
 from agentraft_ray.client._cases import cases_of_run
@@ -453,6 +453,10 @@ class Client:
                 if new_id is None or not await self._is_fork_at(wanted, run_id, step):
                     raise
         return wanted
+
+    async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
+        """Move finished runs to the archive now, instead of waiting until they fill a file. See `RunStore.archive_finished`."""
+        return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
         """Remove the logs of finished runs; their tombstones stay."""

@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunPlace
 from agentraft_ray.client._views import CostView
-from agentraft_ray.errors import LogCorrupted
+from agentraft_ray.errors import ArchiveFileMissing, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Scoreboard", "StoreScores", "VerifierScore"]
@@ -30,6 +30,7 @@ _VERIFIERS_MAX = 200  # their names are users' text
 _RUNS_AT_A_TIME = 100
 _RECORDS_AT_A_TIME = 2_000
 _AGAIN_S = 2.0
+_MAX_SCANNED_RUNS = 100_000  # finished runs in one scan: an archive may hold millions
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +111,7 @@ def _score(verifier: str, calibration: str, row: _Row) -> VerifierScore:
 
 
 class StoreScores:
-    """The tally over all runs of a store. It reads every log once, and later only what is new. For one event loop."""
+    """The tally over the newest 100,000 runs of a store and all later ones. It reads each record once. For one event loop."""
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
@@ -151,7 +152,9 @@ class StoreScores:
         while places := await store.list_runs("unfinished", _RUNS_AT_A_TIME, before):
             before = places[-1]
             await self._count_all([place.run_id for place in places])
-        while places := await store.list_runs("finished", _RUNS_AT_A_TIME, self._before):
+        for _ in range(_MAX_SCANNED_RUNS // _RUNS_AT_A_TIME):
+            if not (places := await store.list_runs("finished", _RUNS_AT_A_TIME, self._before)):
+                break
             self._newest = self._newest or places[0]
             new = [place for place in places if self._finished_until is None or place > self._finished_until]
             await self._count_all([place.run_id for place in new])
@@ -172,10 +175,10 @@ class StoreScores:
     async def _count(self, run_id: str) -> None:
         while True:
             start = self._counted.get(run_id, 0)
-            stored = await self._logs.store.read(run_id, start, _RECORDS_AT_A_TIME)
             try:
+                stored = await self._logs.store.read(run_id, start, _RECORDS_AT_A_TIME)
                 records = [decode_record(self._logs.cipher.decrypt(run_id, index, one)) for index, one in enumerate(stored, start)]
-            except LogCorrupted:  # a log that cannot be read has no scores
+            except (LogCorrupted, ArchiveFileMissing):  # a log that cannot be read has no scores
                 return
             for record in records:
                 self._board.note(record, run_id)

@@ -275,6 +275,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "redact": ShownBy("runtime/journal/test_trace.py", "test_redaction_masks_arguments_without_changing_identity"),
         "on_event": ShownBy("runtime/journal/test_trace.py", "test_events_report_calls_without_values"),
         "store": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
+        "archive": ShownBy("archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"),
         "durability": ShownBy("unit/test_runtime_review.py", "test_a_store_of_ones_own_promises_no_durability"),
         "encryption_key": ShownBy("runtime/journal/test_trace.py", "test_large_arguments_are_encrypted_blobs_that_forks_and_audits_keep"),
         "cluster": ShownBy("ray/test_providers.py", "test_runs_wait_for_a_provider_that_limits_us_and_go_on"),
@@ -301,6 +302,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "outage_retry_s": ShownBy("runtime/journal/test_outages.py", "test_long_outage_suspends_the_step_after_its_other_calls"),
         "replay_idle_s": ShownBy("runtime/journal/test_order.py", "test_replay_waits_for_a_timer_that_covers_several_calls"),
         "retention_s": EXPIRY,
+        "archive_retention_s": ShownBy("archive/test_archive.py", "test_archive_retention"),
         "idempotency_ttl_s": EXPIRY,
         "store_wait_s": ShownBy("store/test_runtime_durable.py", "test_a_server_that_cannot_be_reached_fails_the_run_as_a_value"),
         "lease_ttl_s": here("test_lease_comes_from_wrap_or_from_the_store"),
@@ -351,6 +353,8 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "durability": Reaches("memory", lambda deployed: store_of(deployed._settings).durability),
         "encryption_key": Reaches("A" * 43 + "=", lambda deployed: deployed._spec.encryption_key),
         "retention_s": Reaches(7, store_limit("retention_s")),
+        "archive": Reaches("s3://bucket/runs", lambda deployed: deployed._spec.store.archive),
+        "archive_retention_s": Reaches(7, store_limit("archive_retention_s")),
         "idempotency_ttl_s": Reaches(7, store_limit("idempotency_ttl_s")),
         "store_wait_s": Reaches(7.0, store_limit("store_wait_s")),
         "lease_ttl_s": Reaches(7.0, lambda deployed: deployed._spec.limits.lease_ttl_s),
@@ -648,7 +652,14 @@ def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
 def test_typed_options_match_the_settings() -> None:
     assert set(ClusterOptions.__annotations__) == names_of(ClusterSettings)
     assert set(StepOptions.__annotations__) == names_of(Step)
-    assert set(PolicyOptions.__annotations__) == names_of(wrap) - {"store", "durability", "encryption_key", "cluster", "on_event"}
+    assert set(PolicyOptions.__annotations__) == names_of(wrap) - {
+        "store",
+        "durability",
+        "archive",
+        "encryption_key",
+        "cluster",
+        "on_event",
+    }
 
 
 def test_step_applies_options_when_called_with_a_function() -> None:

@@ -75,7 +75,7 @@ def test_less_known_packages_have_a_reason() -> None:
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api opentelemetry-exporter-otlp-proto-http
         opentelemetry-sdk peft pint pydantic pydantic-ai-slim pydantic-settings pytest pytest-asyncio pytest-rerunfailures pytest-xdist ray
         redis referencing ruff safetensors schemathesis scikit-learn scipy selenium setuptools smolagents starlette torch transformers
-        pyright strands-agents uvicorn uvloop vllm
+        duckdb pandas pyarrow pyright strands-agents uvicorn uvloop vllm
     """.split()
     )
     asked = {one.name for extra in PROJECT["optional-dependencies"] for one in wanted(extra)}

@@ -44,6 +44,7 @@ RUN = [
             "values",
             "testing",
             "evaluation",
+            "archive",
         )
     ),
 ]

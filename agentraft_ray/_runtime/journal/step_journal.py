@@ -364,7 +364,7 @@ def _name_of(fn: Callable[..., Any]) -> str:
         raise TypeError(
             f"ctx.call cannot identify {fn!r:.100} after a restart. Pass name=, and pass everything it depends on as arguments."
         )
-    module = module_name(plain.__globals__) if inspect.isfunction(plain) else plain.__module__
+    module = module_name(plain.__globals__) if inspect.isfunction(plain) else getattr(plain, "__objclass__", plain).__module__
     return f"{module}.{name}"[-MAX_NAME_CHARS:]
 
 

@@ -279,3 +279,10 @@ async def test_cancelled_call_that_runs_again_replays_its_completed_calls() -> N
 
     assert (await run_with_answers(coordinator_for(step, limits={"replay_idle_s": 0.05}))).output == "page 1"
     assert service.calls == ["page", "other"]
+
+
+async def test_method_of_a_builtin_type_needs_no_name() -> None:
+    async def step(ctx: StepContext) -> str:
+        return await ctx.call(str.upper, "text")
+
+    assert (await coordinator_for(step).run(TASK)).output == "TEXT"

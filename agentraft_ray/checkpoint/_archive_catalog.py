@@ -1,0 +1,199 @@
+"""The catalog of archive files on a Redis server: which files exist, and which of their rows count.
+
+It is one hash in the slot of the index of runs, so one script moves runs from the index to a file,
+and lists and totals have each run exactly once. Its fields are:
+
+- `version`: changes with every write, so that readers can cache the rest.
+- `p:NAME`: a `FileEntry` of a pending file, whose runs are still in the index.
+- `f:NAME`: a `FileEntry` of a published file.
+- `w:NAME:RUN`: the outcome of a withdrawn row. That run was retried, deleted, or never moved there.
+- `n:NAME`: the number of withdrawn rows.
+
+Every script starts with a command that frees memory, because a full server rejects a script whose
+first write could add to it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from agentraft_ray.archive._files import IndexRow, expiry_of
+from agentraft_ray.checkpoint._scripts import INDEX_FUNCTIONS, Keys
+from agentraft_ray.checkpoint.base import RunPart
+
+if TYPE_CHECKING:
+    from agentraft_ray.checkpoint.redis import ServerCalls
+
+__all__ = ["Catalog", "CatalogFile", "FileEntry", "Survey"]
+
+_FIELDS_PER_SCRIPT = 1_000
+
+# KEYS of all scripts: the catalog, then the index. ARGV: the version that the caller knows.
+_SURVEY = f"""{INDEX_FUNCTIONS}
+local has_more, version = unlist_expired(), redis.call('HGET', KEYS[1], 'version') or ''
+local sizes = {{redis.call('ZCARD', FINISHED), redis.call('ZCARD', FAILED), redis.call('ZCARD', CANCELLED)}}
+return {{has_more and 1 or 0, ms_from_now(0), sizes, version ~= ARGV[1] and redis.call('HGETALL', KEYS[1])}}
+"""
+
+# ARGV: the new version, the name of a file, the time at which it expires in milliseconds; then those of the script.
+_CHANGE = f"""{INDEX_FUNCTIONS}
+local CATALOG, NAME, EXPIRES_MS = KEYS[1], ARGV[2], ARGV[3]
+redis.call('HDEL', CATALOG, 'version')
+redis.call('HSET', CATALOG, 'version', ARGV[1])
+local ttl_ms = EXPIRES_MS - ms_from_now(0)
+if redis.call('PTTL', CATALOG) < math.max(ttl_ms, 0) then redis.call('PEXPIRE', CATALOG, string.format('%d', math.max(ttl_ms, 1000))) end
+
+local function withdraw(run, outcome)
+  local is_new = redis.call('HSETNX', CATALOG, 'w:' .. NAME .. ':' .. run, outcome) == 1
+  return is_new, redis.call('HINCRBY', CATALOG, 'n:' .. NAME, is_new and 1 or 0)
+end
+"""
+
+# ARGV: the entry.
+_ANNOUNCE = f"""{_CHANGE}
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then redis.call('HSET', CATALOG, 'p:' .. NAME, ARGV[4]) end
+"""
+
+# ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else '-' and its outcome.
+_PUBLISH = f"""{_CHANGE}
+redis.call('HDEL', CATALOG, 'p:' .. NAME)
+if redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then return end
+local moved = {{}}
+for i = 5, #ARGV, 2 do
+  if ARGV[i + 1] ~= '' then
+    withdraw(ARGV[i], string.sub(ARGV[i + 1], 2))
+  elseif redis.call('HEXISTS', CATALOG, 'w:' .. NAME .. ':' .. ARGV[i]) == 0 then
+    moved[#moved + 1] = ARGV[i]
+  end
+end
+for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #moved))) end
+"""
+
+# ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists it: after that it may have been reopened.
+_WITHDRAW = f"""{_CHANGE}
+local is_new, count = withdraw(ARGV[4], ARGV[5])
+if is_new and ARGV[6] == '1' then list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}}) end
+return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}
+"""
+
+# ARGV: fields.
+_FORGET = f"""{_CHANGE}
+redis.call('HDEL', CATALOG, unpack(ARGV, 4))
+if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
+"""
+
+
+class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A file: its location, whether a setting named that, the finish times of its runs, and their number by outcome."""
+
+    url: str
+    is_named: bool
+    oldest_us: int
+    newest_us: int
+    outcomes: dict[str, int]
+
+
+@dataclass(slots=True)
+class CatalogFile:
+    """The fields of the catalog about one file. `withdrawn` maps run ids to outcomes."""
+
+    name: str
+    entry: FileEntry | None = None
+    is_pending: bool = False
+    withdrawn: dict[str, str] = field(default_factory=dict)
+    counts: Counter[str] = field(default_factory=Counter)  # of the rows that are listed, by `RunPart`
+
+
+class Survey(NamedTuple):
+    """The server's time, the sizes of the finished parts of the index, and the catalog, all at one instant."""
+
+    now_s: float
+    indexed: dict[RunPart, int]
+    files: Sequence[CatalogFile]
+
+    def published(self) -> list[tuple[CatalogFile, FileEntry]]:
+        """Return the files whose rows are listed, newest first."""
+        return [(file, file.entry) for file in self.files if file.entry and not file.is_pending and expiry_of(file.name) > self.now_s]
+
+    def counts(self) -> dict[RunPart, int]:
+        """Return the number of finished runs in the store and the archive, by part."""
+        files = self.published()
+        return {part: count + sum(file.counts[part] for file, _ in files) for part, count in self.indexed.items()}
+
+
+class Catalog:
+    """The catalog of one store. Writes are durable on return, and may be repeated."""
+
+    def __init__(self, calls: ServerCalls, keys: Keys) -> None:
+        self._calls = calls
+        self._keys = (keys.catalog, *keys.index)
+        self._known: tuple[bytes, list[CatalogFile]] = (b"", [])
+
+    async def survey(self) -> Survey:
+        """Remove the expired entries of the index, and return the current state."""
+        while True:
+            known = self._known
+            has_more, now_ms, (finished, failed, cancelled), flat = await self._calls.run_script(_SURVEY, self._keys, (known[0],))
+            if flat is not None:
+                fields = dict(zip(flat[::2], flat[1::2], strict=True))
+                known = self._known = (fields.pop(b"version", b""), _files_of(fields))
+            if not has_more:
+                return Survey(int(now_ms) / 1000, {"finished": finished, "failed": failed, "cancelled": cancelled}, known[1])
+
+    def url_of(self, name: str) -> str | None:
+        """Return the location to which a file was written, if the catalog has it. Blocks."""
+        key = self._keys[0]
+        entries = self._calls.read_blocking(lambda client: client.hmget(key, (f"f:{name}", f"p:{name}")), key)
+        return next((_decode_entry(entry).url for entry in entries if entry), None)
+
+    async def announce(self, name: str, entry: FileEntry) -> None:
+        """Record a file before it is written, so that another archiver can complete it after a crash."""
+        await self._change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
+
+    async def publish(self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]) -> None:
+        """List the runs that have `moved` from the file instead of the index, and withdraw its other rows."""
+        pairs = (word for row, is_moved in zip(rows, moved, strict=True) for word in (row.run_id, "" if is_moved else f"-{row.outcome}"))
+        await self._change(_PUBLISH, name, msgspec.msgpack.encode(entry), *pairs)
+
+    async def withdraw(self, name: str, run_id: str, outcome: str, *, to_index: bool) -> bool:
+        """Stop listing a row. Return True if the file has no other rows that are listed."""
+        count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
+        return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
+
+    async def abandon(self, name: str) -> None:
+        """Forget that a file is pending."""
+        await self._change(_FORGET, name, f"p:{name}")
+
+    async def forget(self, file: CatalogFile) -> None:
+        """Remove all fields of a file. Its entry goes first, so that no withdrawn row is listed again."""
+        fields = [*(f"{kind}:{file.name}" for kind in "fpn"), *(f"w:{file.name}:{run_id}" for run_id in file.withdrawn)]
+        for start in range(0, len(fields), _FIELDS_PER_SCRIPT):
+            await self._change(_FORGET, file.name, *fields[start : start + _FIELDS_PER_SCRIPT])
+
+    async def _change(self, script: str, name: str, *args: str | bytes | int) -> Any:
+        return await self._calls.write_script(script, self._keys, (secrets.token_hex(8), name, expiry_of(name) * 1000, *args))
+
+
+_decode_entry = msgspec.msgpack.Decoder(FileEntry).decode
+
+
+def _files_of(fields: dict[bytes, bytes]) -> list[CatalogFile]:
+    files: dict[str, CatalogFile] = {}
+    for key, value in fields.items():
+        kind, name, *run_id = key.decode().split(":", 2)
+        file = files.get(name) or files.setdefault(name, CatalogFile(name))
+        if kind == "w":
+            file.withdrawn[run_id[0]] = value.decode()
+        elif kind != "n":
+            file.entry, file.is_pending = _decode_entry(value), kind == "p"
+    for file in files.values():
+        if file.entry is not None:
+            file.counts = Counter(file.entry.outcomes) - Counter(file.withdrawn.values())
+            file.counts["finished"] = file.counts.total()
+    return sorted(files.values(), key=lambda file: file.entry.newest_us if file.entry else 0, reverse=True)

@@ -1,0 +1,291 @@
+"""Moves finished runs from a Redis server to the archive. See decision 0060.
+
+For each file: announce it in the catalog, write it, replace each log by a pointer, and publish the
+file. A log is replaced only if its head is still the one in the file. After a crash, the next
+archiver completes the announced file instead of writing its runs again. A lock keeps archivers from
+duplicating work, but no guarantee depends on it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from agentraft_ray._blocking import runtime_threads
+from agentraft_ray._throttled_log import ThrottledWarning
+from agentraft_ray.archive._files import ArchiveFiles, FileIndex, IndexRow, encode_file, expiry_of, new_name
+from agentraft_ray.archive._parquet import FinishedRun
+from agentraft_ray.checkpoint._archive_catalog import CatalogFile, FileEntry
+from agentraft_ray.checkpoint._archived_runs import ArchivedRuns, ArchiveSettings
+from agentraft_ray.checkpoint._group_commit import Write
+from agentraft_ray.checkpoint._scripts import Keys, Op, frame
+from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta, RunPlace
+from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
+
+if TYPE_CHECKING:
+    from agentraft_ray.checkpoint.redis import ServerCalls
+
+__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
+
+Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
+
+FILE_BYTES = 32 * 1024 * 1024
+"""The size of the logs in a full file, before compression."""
+
+MAX_RUN_BYTES = 256 * 1024 * 1024
+"""The size of the largest run that is archived. One script must be able to copy it back to the server."""
+
+_MAX_FILE_RUNS = 10_000
+_CHUNK_RUNS = 500  # in one round trip
+_CHUNK_BYTES = 4 * 1024 * 1024
+_PAGE_RECORDS = 5_000
+
+# KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server accepts the SET.
+_LOCK = """
+local holder = redis.call('GET', KEYS[1])
+if holder and holder ~= ARGV[1] then return 0 end
+redis.call('DEL', KEYS[1])
+if ARGV[2] ~= '0' then redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) end
+return 1
+"""
+
+
+class _Candidate(NamedTuple):
+    place: RunPlace
+    meta: RunMeta
+
+
+class _Exported(NamedTuple):
+    run: FinishedRun
+    retention_s: float
+
+
+class Archiver:
+    """The writer of one store's archive. Its methods raise `StoreError`, and `OSError` if the archive fails."""
+
+    def __init__(
+        self, calls: ServerCalls, keys: Keys, archived: ArchivedRuns, metas: Metas, settings: ArchiveSettings, lock_s: float
+    ) -> None:
+        self._calls = calls
+        self._keys = keys
+        self._archived = archived
+        self._catalog = archived.catalog
+        self._metas = metas
+        self._settings = settings
+        self._lock_s = lock_s
+        self._too_large = ThrottledWarning()
+
+    @property
+    def files(self) -> ArchiveFiles:
+        """The files at this archiver's own location."""
+        assert self._archived.own_files is not None
+        return self._archived.own_files
+
+    @contextlib.asynccontextmanager
+    async def lock(self) -> AsyncIterator[bool]:
+        """Hold the archiver's lock and yield True, or yield False if another archiver holds it."""
+        token = secrets.token_hex(8)
+
+        async def hold(ttl_s: float) -> bool:
+            return bool(await self._calls.run_script(_LOCK, (self._keys.archiver,), (token, math.ceil(ttl_s * 1000))))
+
+        async def renew() -> None:
+            while True:
+                await asyncio.sleep(self._lock_s / 4)
+                await hold(self._lock_s)
+
+        if not await hold(self._lock_s):
+            yield False
+            return
+        renewal = asyncio.create_task(renew(), name="archive lock")
+        try:
+            yield True
+        finally:
+            renewal.cancel()
+            await asyncio.gather(renewal, return_exceptions=True)
+            with contextlib.suppress(StoreError, TimeoutError):  # then it expires
+                async with asyncio.timeout(1):
+                    await hold(0)
+
+    async def archive(self, older_than_s: float, goes_on: Callable[[], bool] = lambda: True) -> ArchiveReport:
+        """Move the runs that finished at least `older_than_s` ago. `goes_on` is called after each file."""
+        survey = await self._catalog.survey()
+        for file in survey.files:
+            if file.is_pending:
+                await self._recover(file)
+        written: list[tuple[int, int]] = []
+        strays: list[_Candidate] = []
+        async for candidates in self._backlog(math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays):
+            exported = [one for chunk in _chunks(candidates) for one in await self._export(chunk)]
+            written += [
+                await self._write(list(group)) for _, group in itertools.groupby(sorted(exported, key=_retention_class), _retention_class)
+            ]
+            del exported
+            if not goes_on():
+                break
+        await self._restore(strays)
+        return ArchiveReport(sum(runs for runs, _ in written), len(written), sum(size for _, size in written))
+
+    # --- reading the server --------------------------------------------------------------------------------------------------
+
+    async def _backlog(self, until_us: int, strays: list[_Candidate]) -> AsyncIterator[list[_Candidate]]:
+        """Yield the finished runs, oldest first, one file at a time. Runs that are archived but still indexed go to `strays`."""
+        found: list[_Candidate] = []
+        size, after = 0, "-inf"
+        while places := await self._places(after, until_us):
+            after = f"({places[-1].number}"
+            for place, meta in zip(places, await self._metas([place.run_id for place in places]), strict=True):
+                if isinstance(meta, StoreUnavailable):
+                    raise meta
+                if not isinstance(meta, RunMeta) or not await self._is_movable(place.run_id, meta):
+                    continue
+                if meta.archived is not None:
+                    strays.append(_Candidate(place, meta))
+                    continue
+                found.append(_Candidate(place, meta))
+                size += meta.size_bytes
+                if size >= FILE_BYTES or len(found) == _MAX_FILE_RUNS:
+                    yield found
+                    found, size = [], 0
+        if found:
+            yield found
+
+    async def _places(self, after: str, until_us: int) -> list[RunPlace]:
+        key = self._keys.finished
+        found = await self._calls.read(lambda client: client.zrangebyscore(key, after, until_us, 0, _CHUNK_RUNS, withscores=True), key)
+        return [RunPlace(int(score), name.decode()) for name, score in found]
+
+    async def _is_movable(self, run_id: str, meta: RunMeta) -> bool:
+        if meta.expired or meta.status != "finished":
+            (await self._calls.here()).writer.note("drop" if meta.expired else "reopen", run_id)
+            return False
+        if meta.size_bytes > MAX_RUN_BYTES:
+            self._too_large.log("Run %s stays in the store, because the archive takes runs of at most %d MiB.", run_id, MAX_RUN_BYTES >> 20)
+            return False
+        return True
+
+    async def _export(self, candidates: Sequence[_Candidate]) -> list[_Exported]:
+        """Read the runs in one round trip. Runs that have changed since their metas were read are left out."""
+
+        async def ask(client: Any) -> list[Any]:
+            pipeline = client.pipeline(transaction=False)
+            for place, meta in candidates:
+                keys = self._keys.run(place.run_id)
+                pipeline.hmget(keys.meta, ("label", "committed")).pttl(keys.meta).hgetall(keys.blobs)
+                for start in range(0, meta.index, _PAGE_RECORDS):
+                    pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
+            return list(await pipeline.execute())
+
+        seconds, micros = await self._calls.read(lambda client: client.time(), "")
+        replies, found = iter(await self._calls.read(ask, "")), []
+        for place, meta in candidates:
+            (label, committed), ttl_ms, blobs = itertools.islice(replies, 3)
+            records = [record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)]
+            size = sum(map(len, records)) + sum(map(len, blobs.values()))
+            if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
+                run = FinishedRun(
+                    place.run_id, meta.outcome, place.number, meta.head, label or b"", committed and int(committed), size, records, blobs
+                )
+                retention_s = seconds + (micros - place.number) / 1_000_000 + ttl_ms / 1000
+                found.append(_Exported(run, max(retention_s, self._settings.retention_s if self._settings.is_named else 1)))
+        return found
+
+    # --- one file ------------------------------------------------------------------------------------------------------------
+
+    async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
+        """Move runs to a new file. Return the number of runs that moved, and the size of the file."""
+        runs = [one.run for one in exported]
+        name = new_name(runs[0].finished_us, math.ceil(max(run.finished_us / 1_000_000 + retention_s for run, retention_s in exported)))
+        outcomes = dict(Counter(run.outcome for run in runs))
+        entry = FileEntry(self.files.location.url, self._settings.is_named, runs[0].finished_us, runs[-1].finished_us, outcomes)
+        data, index = await _encode(runs)
+        await self._catalog.announce(name, entry)
+        await runtime_threads.run(self.files.create, name, data, index)
+        return await self._complete(name, entry, index.rows), len(data)
+
+    async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
+        """Replace the logs of a written file by pointers, and publish the file. Return the number of runs that moved."""
+        expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
+        pointers = (ArchivePointer(name, number, row.record_count, row.size_bytes) for number, row in enumerate(rows))
+        items = [Op.ARCHIVE + frame((row.head, pointer.encode(), expires_ms)) for row, pointer in zip(rows, pointers, strict=True)]
+        writer = (await self._calls.here()).archive_writer
+        replies = await writer.submit_all(Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids]))
+        for reply in replies:
+            if isinstance(reply, Exception):
+                raise reply
+        await self._catalog.publish(name, entry, rows, [reply == 1 for reply in replies])
+        return replies.count(1)
+
+    async def _recover(self, file: CatalogFile) -> None:
+        """Complete a file whose archiver was interrupted, or forget it if it was not written."""
+        assert file.entry is not None
+        is_own = file.entry.url == self.files.location.url
+        files = self.files if is_own else self._archived.files_at(file.entry.url)
+        if await runtime_threads.run(files.exists, file.name):
+            await self._complete(file.name, file.entry, (await runtime_threads.run(files.index, file.name)).rows)
+        elif is_own:  # a directory of another machine may have the file
+            await self._catalog.abandon(file.name)
+
+    async def _restore(self, strays: Sequence[_Candidate]) -> None:
+        """Complete the restoration of runs whose retry was interrupted, so that the next file can take them."""
+        for place, meta in strays:
+            assert meta.archived is not None
+            with contextlib.suppress(ArchiveFileMissing):
+                await self._archived.restore(place.run_id, meta.archived)
+
+    # --- retention -----------------------------------------------------------------------------------------------------------
+
+    async def delete_expired(self) -> None:
+        """Delete the files that have passed their retention, and those without a current row."""
+        survey = await self._catalog.survey()
+        for file in survey.files:
+            if expiry_of(file.name) < survey.now_s:
+                if file.entry is not None and not file.entry.is_named:  # the default archive may no longer be in use
+                    await self._archived.run(self._archived.delete, file.name)
+                await self._catalog.forget(file)
+        await runtime_threads.run(self.files.delete_expired, survey.now_s)
+        await self.delete_withdrawn()
+
+    async def delete_withdrawn(self) -> None:
+        """Delete the files whose runs were all retried or deleted."""
+        for file, _ in (await self._catalog.survey()).published():
+            if not file.counts["finished"] and not await self._is_referenced(file):
+                await self._archived.run(self._archived.delete, file.name)
+                await self._catalog.forget(file)
+
+    async def _is_referenced(self, file: CatalogFile) -> bool:
+        """Return True if a tombstone may still point to the file, as it does until a withdrawn run is restored."""
+        for meta in await self._metas(list(file.withdrawn)):
+            if isinstance(meta, StoreError) or (meta is not None and meta.archived is not None and meta.archived.file == file.name):
+                return True
+        return False
+
+
+def _retention_class(exported: _Exported) -> int:
+    """Return a key that keeps runs with very different retentions in separate files."""
+    return round(math.log2(exported.retention_s))
+
+
+def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
+    start = size = 0
+    for end, candidate in enumerate(candidates, 1):
+        size += candidate.meta.size_bytes
+        if size >= _CHUNK_BYTES or end - start == _CHUNK_RUNS or end == len(candidates):
+            yield candidates[start:end]
+            start, size = end, 0
+
+
+async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
+    """Encode a file in a thread. Cancellation waits for the thread, so that the interpreter does not exit while it is in pyarrow."""
+    future = asyncio.wrap_future(runtime_threads.submit(encode_file, runs))
+    try:
+        return await asyncio.shield(future)
+    except asyncio.CancelledError:
+        await asyncio.gather(future, return_exceptions=True)
+        raise

@@ -1,0 +1,1 @@
+"""What finished runs cost, and whether the archive keeps them through crashes."""
