@@ -19,16 +19,14 @@ import secrets
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
 from agentraft_ray.archive._files import IndexRow, expiry_of
 from agentraft_ray.checkpoint._scripts import INDEX_FUNCTIONS, Keys
+from agentraft_ray.checkpoint._server_calls import ServerCalls
 from agentraft_ray.checkpoint.base import RunPart
-
-if TYPE_CHECKING:
-    from agentraft_ray.checkpoint.redis import ServerCalls
 
 __all__ = ["Catalog", "CatalogFile", "FileEntry", "Survey"]
 

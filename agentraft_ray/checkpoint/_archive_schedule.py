@@ -17,18 +17,16 @@ import random
 import threading
 import time
 import weakref
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive_catalog import Catalog, Survey
 from agentraft_ray.checkpoint._archived_runs import ArchiveSettings
 from agentraft_ray.checkpoint._archiver import FILE_BYTES, MAX_RUN_BYTES, Archiver, Metas
 from agentraft_ray.checkpoint._scripts import Keys
+from agentraft_ray.checkpoint._server_calls import ServerCalls
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import StoreError
-
-if TYPE_CHECKING:
-    from agentraft_ray.checkpoint.redis import ServerCalls
 
 __all__ = ["ArchiveSchedule", "Backlog"]
 

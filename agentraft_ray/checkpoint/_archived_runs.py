@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from operator import attrgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._locations import Location, open_location
@@ -21,13 +21,11 @@ from agentraft_ray.archive._parquet import LogGroup
 from agentraft_ray.checkpoint._archive_catalog import Catalog, CatalogFile
 from agentraft_ray.checkpoint._group_commit import one_write
 from agentraft_ray.checkpoint._scripts import POINTER, Keys, Op, frame_list, refused
+from agentraft_ray.checkpoint._server_calls import ServerCalls
 from agentraft_ray.checkpoint.base import ArchivePointer, RunBrief, RunPart, RunPlace
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, StoreUnavailable
 from agentraft_ray.extras import missing_modules, require_extra
 from agentraft_ray.limits import Limits
-
-if TYPE_CHECKING:
-    from agentraft_ray.checkpoint.redis import ServerCalls
 
 __all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings", "limits_for_writes"]
 

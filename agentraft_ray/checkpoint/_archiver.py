@@ -15,7 +15,7 @@ import math
 import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._throttled_log import ThrottledWarning
@@ -25,11 +25,9 @@ from agentraft_ray.checkpoint._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint._group_commit import Write
 from agentraft_ray.checkpoint._scripts import Keys, Op, frame
+from agentraft_ray.checkpoint._server_calls import ServerCalls
 from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta, RunPlace
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
-
-if TYPE_CHECKING:
-    from agentraft_ray.checkpoint.redis import ServerCalls
 
 __all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
 
