@@ -12,7 +12,7 @@ import ray.data
 from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, wrap
 from agentraft_ray.cluster import Cluster
 
-pytestmark = pytest.mark.ray
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]  # Ray Data warns about its own defaults
 
 
 def refund(folder: str, row: str) -> None:
