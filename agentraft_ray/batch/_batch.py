@@ -156,7 +156,7 @@ class AsyncBatch:
                 await Driver(runner, table, head, on_head).run(reader)
         except asyncio.CancelledError:
             with contextlib.suppress(StoreError, BatchNotFound):
-                await self._refresh(table, ("running",))
+                await self._refresh(table, ["running"])
             raise
         status = await self._status(table)
         if isinstance(source, Iterator) and status.state != "paused":
@@ -535,7 +535,7 @@ class AsyncBatch:
             return replace(entry, status="pending", redo=Redo(entry.status, step, discards, fresh, by))
 
         async def redo(table: BatchTable) -> BatchStatus:
-            async for entries in self._select(table, filters, (*FINISHED, "waiting")):
+            async for entries in self._select(table, filters, [*FINISHED, "waiting"]):
                 await table.update_many([(entry.position, functools.partial(mark, entry)) for entry in entries])
             return await (self._status(table) if runner is None else self._run(table, None, progress))
 

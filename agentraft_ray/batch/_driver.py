@@ -158,7 +158,8 @@ class Driver:
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
         """Yield the rows that can continue without their input. After the first pass, a waiting row needs a decision."""
-        for statuses in (("running", "waiting"), ("pending",)):  # rows in progress first: pending rows may wait for their end
+        passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]  # pending rows may wait for the end of the others
+        for statuses in passes:
             async for entries in self._table.scan(statuses):
                 for entry in await self._continuable(entries, is_first=is_first):
                     if self._head.pause is not None:
@@ -248,7 +249,7 @@ class Driver:
 
     async def _adopt_running(self) -> None:
         """Follow the rows of other drivers that keep this driver's rows from starting. Those drivers may be dead."""
-        async for entries in self._table.scan(("running",)):
+        async for entries in self._table.scan(["running"]):
             for entry in entries:
                 if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
                     started.set_result(entry)

@@ -7,6 +7,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,7 +26,7 @@ from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end
 from agentraft_ray.batch._ports import ClientPort
-from agentraft_ray.batch._results import RowEffect
+from agentraft_ray.batch._results import RowEffect, RowStatus
 from agentraft_ray.batch._table import NOTHING, BatchTable, Entry, Head, Usage
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
@@ -34,7 +35,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["FINISHED", "Outcome", "applied", "error_text", "lost", "read_outcome", "refresh", "wait_text"]
 
-FINISHED = ("succeeded", "failed", "cancelled")
+FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 
 _MAX_OUTPUT_BYTES = 16 * 1024  # a larger output is read from the log or the archive
 _MAX_TEXT_CHARS = 2_000
@@ -165,7 +166,8 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
             await table.update(entry.position, partial(lost, error, entry))
         else:
             is_short_wait = entry.status == "running" and not is_for_people(outcome.state.parked or ())  # as for a breaker
-            await table.update(entry.position, partial(applied, entry, outcome, **({"status": "running"} if is_short_wait else {})))
+            overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
+            await table.update(entry.position, partial(applied, entry, outcome, **overrides))
 
     await asyncio.gather(*map(update, [entry for entry, meta in zip(entries, metas, strict=True) if _has_changed(entry, meta)]))
 

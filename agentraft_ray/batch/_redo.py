@@ -88,7 +88,7 @@ async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, b
 
 def _is_before(plan: Plan, step: str, other: str) -> bool:
     index = plan.index_of(other)
-    return index is not None and plan.index_of(step) in plan.ancestors(index)
+    return index is not None and step in map(plan.name, plan.ancestors(index))
 
 
 async def _is_complete(coordinator: CoordinatorPort, run_id: str) -> bool:
