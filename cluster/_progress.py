@@ -65,20 +65,20 @@ class ProgressLine:
         self._is_plain = wants_plain or not sys.stderr.isatty()
         self._shown_at = time.monotonic() if self._is_plain else 0.0
 
-    def __call__(self, progress: Progress) -> None:
+    def __call__(self, progress: Progress | str) -> None:
         """Show how far it is, if the last time was long enough ago."""
         if time.monotonic() - self._shown_at >= (_PLAIN_S if self._is_plain else _TERMINAL_S):
             self._show(progress)
 
-    def end(self, progress: Progress) -> None:
+    def end(self, progress: Progress | str) -> None:
         """Show how it ended."""
         self._show(progress)
         if not self._is_plain:
             sys.stderr.write("\n")
 
-    def _show(self, progress: Progress) -> None:
+    def _show(self, progress: Progress | str) -> None:
         self._shown_at = time.monotonic()
-        text = _text(progress)
+        text = progress if isinstance(progress, str) else _text(progress)
         if self._is_plain:
             sys.stderr.write(f"{text}\n")
         else:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import json
 import os
 import shlex
 import sys
@@ -17,9 +19,10 @@ import click
 
 from agentraft_ray._cli.options import RunOptions, client_of, json_option, pair, store_options
 from agentraft_ray._cli.output import FAILED, OK, STOPPED, Printer, as_json, echo, only_results_on_stdout
-from agentraft_ray._cli.run import tasks_of, work_of
+from agentraft_ray._cli.run import work_of
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import Task
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
@@ -95,7 +98,7 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
         recent = asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"])) if options["recent"] else []
         runs = sorted({*options["run_ids"], *recent})
         campaign = Campaign(
-            [] if options["tasks"] is None else tasks_of(options["tasks"]),
+            [] if options["tasks"] is None else _tasks_of(options["tasks"]),
             runs,
             name,
             _Confirmation(printer, name, is_given=options["yes"]),
@@ -255,3 +258,31 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
         printer.note(reason)
         return FAILED
     return STOPPED if report.evaluation.incomplete else OK
+
+
+def _tasks_of(file: Path) -> list[Task]:
+    """The tasks of a file; an id that is not given follows from the file's name, the line's number and what it says."""
+    tasks = []
+    for number, line in enumerate(file.read_text().split("\n"), 1):
+        if not line.strip():
+            continue
+        try:
+            words = json.loads(line)
+            goal, inputs = words["goal"], words.get("inputs", {})
+            unknown = set(words) - {"goal", "inputs", "id"}
+        except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
+            raise click.UsageError(f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: {error!r}') from None
+        if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
+            raise click.UsageError(f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, nothing else")
+        tasks.append(Task(goal, inputs, str(words.get("id") or f"{_stem(file)}-{number}-{_digest(goal, inputs)}")))
+    if not tasks:
+        raise click.UsageError(f"{file} holds no task")
+    return tasks
+
+
+def _stem(file: Path) -> str:
+    return "".join(char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in file.stem)[:60]
+
+
+def _digest(goal: str, inputs: dict[str, Any]) -> str:
+    return hashlib.sha256(json.dumps([goal, inputs], sort_keys=True).encode()).hexdigest()[:12]

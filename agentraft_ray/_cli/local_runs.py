@@ -17,7 +17,6 @@ from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray._runtime.window import OnWaiting, Window, undecided
 from agentraft_ray.client._coordinator import Coordinator, follow_item
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
-from agentraft_ray.cluster._progress import ProgressLine, Tally
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
 from agentraft_ray.errors import AgentRaftError
@@ -90,28 +89,14 @@ class LocalDriver:
         """Whether it was interrupted."""
         return self._interrupt.is_set()
 
-    async def drive_all(
-        self, wanted: Sequence[Task | str], pipeline: str, verifier: str, max_concurrency: int, line: ProgressLine | None
-    ) -> list[RunResult]:
-        """`drive` many runs. Return their results in the order in which they end, with the runs that wait for a human last."""
-        tally, results = Tally(len(wanted)), []
-
-        def show() -> None:
-            if line is not None:
-                line(tally.progress(window.running, window.waiting))
+    async def drive_all(self, wanted: Sequence[Task | str], pipeline: str, verifier: str) -> list[RunResult]:
+        """`drive` several runs in turn. Return their results, with the runs that wait for a human last."""
 
         async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
             return await follow_item(await self._coordinator_for(what, pipeline, verifier), what, on_waiting)
 
-        window = Window(follow, lambda run_ids: undecided(self._store, run_ids), max_concurrency, show)
-        async for result in window.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted)):
-            results.append(result)
-            if not result.is_parked:
-                tally.note(result)
-                show()
-        if line is not None:
-            line.end(tally.progress(0, sum(result.is_parked for result in results)))
-        return results
+        window = Window(follow, lambda run_ids: undecided(self._store, run_ids), 1)
+        return [result async for result in window.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted))]
 
     async def named(self, pipeline: str, verifier: str) -> Coordinator:
         """The coordinator of the named pipeline. Raises InvalidConfig, InvalidPipeline, VerifierUnavailable."""

@@ -28,7 +28,8 @@ class _Command(NamedTuple):
 _COMMANDS: dict[str, dict[str, _Command]] = {
     "Run": {
         "init": _Command("config", "init", "Make a project that runs."),
-        "run": _Command("run", "run", "Run a pipeline on a task, or on a file of tasks."),
+        "run": _Command("run", "run", "Run a pipeline on a task."),
+        "batch": _Command("batch", "batch", "Run a pipeline on each row of a table, and export the results."),
         "resume": _Command("run", "resume", "Resume a run from its log."),
         "retry": _Command("run", "retry", "Try a run again that has failed."),
         "eval": _Command("eval", "eval_command", "Inject faults into a pipeline, and measure what gets through."),

@@ -20,7 +20,18 @@ if TYPE_CHECKING:
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
 
-__all__ = ["Duration", "RunOptions", "budget_option", "by_option", "client_of", "json_option", "pair", "run_options", "store_options"]
+__all__ = [
+    "Command",
+    "Duration",
+    "RunOptions",
+    "budget_option",
+    "by_option",
+    "client_of",
+    "json_option",
+    "pair",
+    "run_options",
+    "store_options",
+]
 
 Command = Callable[..., Any]
 
@@ -86,18 +97,19 @@ class RunOptions:
         return _run_settings(**{**usual, **self.given})
 
 
-def budget_option(command: Command) -> Command:
+def budget_option(command: Command, flag: str = "--budget") -> Command:
     """``--budget``: the command gets the limits by their names."""
     return click.option(
-        "--budget",
+        flag,
+        "budget",
         multiple=True,
         metavar="NAME=N",
         callback=lambda _, __, given: dict(map(pair, given)),
-        help="Limits: attempts, tokens, usd, seconds, reserve_tokens, reserve_usd.",
+        help="Limits of a run: attempts, tokens, usd, seconds, reserve_tokens, reserve_usd.",
     )(command)
 
 
-def run_options(command: Command) -> Command:
+def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     """``--max-retries``, ``--budget`` ... : the command gets them as `settings`, a `RunOptions`."""
 
     @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2, advised at most 3).")
@@ -112,7 +124,7 @@ def run_options(command: Command) -> Command:
         type=click.FloatRange(0),
         help="Seconds that a run waits by itself for a service (default 900).",
     )
-    @budget_option
+    @functools.partial(budget_option, flag=budget_flag)
     @click.option("--require-model", is_flag=True, default=None, help="Refuse to judge HIGH steps by rules alone.")
     @click.option(
         "--keep-rejected", is_flag=True, default=None, help="Keep rejected outputs beside the log, for `agentraft verifier logs`."

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 import os
 import sys
@@ -30,7 +29,6 @@ from agentraft_ray._cli.show import event_line
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._codec import output_as_json
-from agentraft_ray.cluster._progress import ProgressLine
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
@@ -38,10 +36,11 @@ from agentraft_ray.result import RunResult
 if TYPE_CHECKING:
     from agentraft_ray._cli.local_runs import RetryOptions
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray.cluster import Cluster
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
-__all__ = ["resume", "retry", "run", "tasks_of", "work_of"]
+__all__ = ["cluster_of", "resume", "retry", "run", "work_of"]
 
 
 @click.command()
@@ -50,12 +49,6 @@ __all__ = ["resume", "retry", "run", "tasks_of", "work_of"]
 @click.option("--input", "inputs", multiple=True, metavar="NAME=VALUE", help="An input of the task: JSON, or else text. May be repeated.")
 @click.option(
     "--id", "run_id", help="The run's id. With your own id it is safe to repeat the command: the run resumes, or answers from its log."
-)
-@click.option(
-    "--tasks", type=click.Path(exists=True, dir_okay=False, path_type=Path), help='A line {"goal", "inputs", "id"} for every run.'
-)
-@click.option(
-    "--concurrency", "max_concurrency", type=click.IntRange(1), default=100, show_default=True, help="Runs of --tasks that run at once."
 )
 @click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="What judges the outputs (default: as `wrap` finds it).")
 @click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default: where RAY_ADDRESS is set) or in this process.")
@@ -68,8 +61,6 @@ def run(
     goal: str | None,
     inputs: tuple[str, ...],
     run_id: str | None,
-    tasks: Path | None,
-    max_concurrency: int,
     verifier: str,
     cluster: bool | None,
     quiet: bool,
@@ -77,33 +68,25 @@ def run(
     printer: Printer,
     place: ClusterSettings,
 ) -> int:
-    """Run a pipeline on one task, or on a file of them. PIPELINE is its import path, module:variable, or its name under [serve.pipelines]
-    in agentraft.toml; either way it has the verifier and the settings that are defined there.
+    """Run a pipeline on one task. PIPELINE is its import path, module:variable, or its name under [serve.pipelines] in agentraft.toml;
+    either way it has the verifier and the settings that are defined there.
 
-    The run is stored from its first step on: `ls`, `show` and `tail` see it, and after a crash or Ctrl-C `resume` continues it. Runs of
-    --tasks have ids that follow from the file, so that the same command resumes an interrupted one. It ends when all runs have ended or
-    wait for a person; runs that were decided meanwhile have resumed.
+    The run is stored from its first step on: `ls`, `show` and `tail` see it, and after a crash or Ctrl-C `resume` continues it. To run
+    a file of tasks, use `agentraft batch run`.
 
     \b
     Examples:
       agentraft run memo --goal "Write the Q3 board memo" --input quarter=3
-      agentraft run pipeline:pipeline --tasks tasks.jsonl --concurrency 200
       agentraft run pipeline:pipeline --goal g --budget tokens=50000
       agentraft run pipeline:pipeline --goal g --cluster --json | jq .output
     """
-    if (goal is None) == (tasks is None):
-        raise click.UsageError("give the task: --goal TEXT, or --tasks FILE")
-    if tasks is not None and (inputs or run_id is not None):
-        raise click.UsageError("--id and --input go with --goal; a file of --tasks has them in its lines")
+    if goal is None:
+        raise click.UsageError("give the task: --goal TEXT. For a file of tasks, use `agentraft batch run`.")
     sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    wanted = tasks_of(tasks) if tasks is not None else [_task(goal or "", inputs, run_id)]
-    hook = None if quiet or printer.as_json or tasks is not None else _tell
-    work = work_of(pipeline, verifier, settings, place, hook)
-    work.max_concurrency = max_concurrency
-    line = None if tasks is None or quiet else ProgressLine()
-    results, interrupted = _carried_out(work, wanted, line, on_cluster=on_cluster)
-    return _report(printer, results, is_single=tasks is None, interrupted=interrupted)
+    work = work_of(pipeline, verifier, settings, place, None if quiet or printer.as_json else _tell)
+    results, interrupted = _carried_out(work, [_task(goal, inputs, run_id)], on_cluster=on_cluster)
+    return _report(printer, results, is_single=True, interrupted=interrupted)
 
 
 @click.command()
@@ -140,7 +123,7 @@ def resume(
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     hook = None if quiet or printer.as_json else _tell
     work = work_of(pipeline, verifier, settings, place, hook)
-    results, interrupted = _carried_out(work, run_ids, None, on_cluster=on_cluster)
+    results, interrupted = _carried_out(work, run_ids, on_cluster=on_cluster)
     return _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
 
 
@@ -186,7 +169,7 @@ def retry(
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     work = work_of(pipeline, verifier, RunOptions({}), place, None if quiet or printer.as_json else _tell)
     work.again = RetryOptions(budget_of(budget), by, fresh)
-    results, interrupted = _carried_out(work, [run_id], None, on_cluster=on_cluster)
+    results, interrupted = _carried_out(work, [run_id], on_cluster=on_cluster)
     return _report(printer, results, is_single=True, interrupted=interrupted)
 
 
@@ -206,7 +189,6 @@ class _Work:
         self.settings = settings
         self.place = place
         self.hook = hook
-        self.max_concurrency = 1
         self.again: RetryOptions | None = None
 
 
@@ -233,16 +215,16 @@ def work_of(
     raise InvalidConfig(f"{pipeline!r} is neither module:variable nor a name in [serve.pipelines] of agentraft.toml; there are: {there}")
 
 
-def _carried_out(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None, *, on_cluster: bool) -> tuple[list[RunResult], bool]:
+def _carried_out(work: _Work, wanted: Sequence[Task | str], *, on_cluster: bool) -> tuple[list[RunResult], bool]:
     """Tasks are run, ids are resumed. The results in the order in which they came, and whether the command was interrupted."""
     with only_results_on_stdout():
-        return _on_cluster(work, wanted, line) if on_cluster else asyncio.run(_here(work, wanted, line))
+        return _on_cluster(work, wanted) if on_cluster else asyncio.run(_here(work, wanted))
 
 
 # --- in this process ---------------------------------------------------------------------------------------------------------
 
 
-async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None) -> tuple[list[RunResult], bool]:
+async def _here(work: _Work, wanted: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
     from agentraft_ray._cli.local_runs import LocalDriver  # noqa: PLC0415 - the runtime and the store's client
 
     async with LocalDriver(work.place, work.settings, work.hook) as driving:
@@ -250,42 +232,42 @@ async def _here(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
             await driving.named(work.pipeline, work.verifier)
         if len(wanted) == 1:
             return [await driving.drive(wanted[0], work.pipeline, work.verifier, work.again)], driving.is_interrupted
-        results = await driving.drive_all(wanted, work.pipeline, work.verifier, work.max_concurrency, line)
+        results = await driving.drive_all(wanted, work.pipeline, work.verifier)
         return results, driving.is_interrupted
 
 
 # --- on a cluster ------------------------------------------------------------------------------------------------------------
 
 
-def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | None) -> tuple[list[RunResult], bool]:
+def cluster_of(place: ClusterSettings) -> Cluster:
+    """Connect to the deployment that the settings name, or launch it."""
     from agentraft_ray._cli.cluster import find_here  # noqa: PLC0415
-    from agentraft_ray._runtime.window import refused  # noqa: PLC0415
 
-    find_here(work.place, work.place.name)
+    find_here(place, place.name)
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray, only where it is asked for
 
+    return Cluster.auto(**{name: value for name in place.model_fields_set if (value := getattr(place, name)) is not None})
+
+
+def _on_cluster(work: _Work, wanted: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
+    from agentraft_ray._runtime.window import refused  # noqa: PLC0415
+
     results: list[RunResult] = []
-    settings = {name: value for name in work.place.model_fields_set if (value := getattr(work.place, name)) is not None}
-    with Cluster.auto(**settings) as cluster:
+    with cluster_of(work.place) as cluster:
         try:
-            if all(isinstance(one, Task) for one in wanted):
-                coordinator = cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook)
-                tasks = [one for one in wanted if isinstance(one, Task)]
-                if len(tasks) == 1:
-                    return [coordinator.run_sync(tasks[0])], False
-                results.extend(cluster.map(coordinator, tasks, max_concurrency=work.max_concurrency, progress=line or False))
-            else:
-                named = cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook) if work.pipeline else None
-                for run_id in map(str, wanted):
-                    try:
-                        coordinator = named or cluster.handle(run_id).handle.coordinator
-                        again = work.again
-                        call = coordinator.resume(run_id) if again is None else coordinator.retry(run_id, **again._asdict())
-                        results.append(cluster.background.run(call))
-                    except AgentRaftError as error:
-                        if len(wanted) == 1:
-                            raise
-                        results.append(refused(run_id, error))
+            named = cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook) if work.pipeline else None
+            if named is not None and isinstance(wanted[0], Task):
+                return [named.run_sync(wanted[0])], False
+            for run_id in map(str, wanted):
+                try:
+                    coordinator = named or cluster.handle(run_id).handle.coordinator
+                    again = work.again
+                    call = coordinator.resume(run_id) if again is None else coordinator.retry(run_id, **again._asdict())
+                    results.append(cluster.background.run(call))
+                except AgentRaftError as error:
+                    if len(wanted) == 1:
+                        raise
+                    results.append(refused(run_id, error))
         except KeyboardInterrupt:
             return results, True
     return results, False
@@ -297,34 +279,6 @@ def _on_cluster(work: _Work, wanted: Sequence[Task | str], line: ProgressLine | 
 def _task(goal: str, inputs: Sequence[str], run_id: str | None) -> Task:
     values = {name: _value(text) for name, text in map(pair, inputs)}
     return Task(goal, values, run_id) if run_id is not None else Task(goal, values)
-
-
-def tasks_of(file: Path) -> list[Task]:
-    """The tasks of a file; an id that is not given follows from the file's name, the line's number and what it says."""
-    tasks = []
-    for number, line in enumerate(file.read_text().split("\n"), 1):
-        if not line.strip():
-            continue
-        try:
-            words = json.loads(line)
-            goal, inputs = words["goal"], words.get("inputs", {})
-            unknown = set(words) - {"goal", "inputs", "id"}
-        except (json.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
-            raise click.UsageError(f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: {error!r}') from None
-        if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
-            raise click.UsageError(f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, nothing else")
-        tasks.append(Task(goal, inputs, str(words.get("id") or f"{_stem(file)}-{number}-{_digest(goal, inputs)}")))
-    if not tasks:
-        raise click.UsageError(f"{file} holds no task")
-    return tasks
-
-
-def _stem(file: Path) -> str:
-    return "".join(char if char.isascii() and (char.isalnum() or char in "._-") else "-" for char in file.stem)[:60]
-
-
-def _digest(goal: str, inputs: dict[str, Any]) -> str:
-    return hashlib.sha256(json.dumps([goal, inputs], sort_keys=True).encode()).hexdigest()[:12]
 
 
 def _value(text: str) -> Any:

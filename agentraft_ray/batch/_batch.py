@@ -259,6 +259,7 @@ class AsyncBatch:
         if settings.canary != head.settings.canary:
             head.canary_started, head.recent = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
+        head.fingerprint = runner.compiled.plan.fingerprint
         columns = columns_of(runner.compiled.output_types[-1].annotation)
         head.columns = merged(head.columns, columns) if head.ended or head.counts["running"] else columns
 
@@ -700,6 +701,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     return BatchStatus(
         name=name,
         pipeline=head.pipeline,
+        fingerprint=head.fingerprint.hex(),
         state=state,
         pause_kind=pause_kind,
         reason=reason,

@@ -78,6 +78,7 @@ class BatchStatus:
     Attributes:
         name: The name of the batch.
         pipeline: The name of the pipeline that ran it last.
+        fingerprint: The fingerprint of that pipeline, in hexadecimal.
         state: "running" while a process runs it. "paused" after a limit or `Batch.pause` stopped
             it. "interrupted" if rows remain and no process runs it. "waiting" if only waiting rows
             remain. Otherwise "finished", even if rows have failed.
@@ -103,6 +104,7 @@ class BatchStatus:
 
     name: str
     pipeline: str
+    fingerprint: str
     state: BatchState
     pause_kind: PauseKind | None
     reason: str

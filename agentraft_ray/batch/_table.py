@@ -216,6 +216,7 @@ class Head(msgspec.Struct):
     updated_at: float = 0.0
     settings: Settings = Settings()
     pipeline: str = ""
+    fingerprint: bytes = b""
     columns: dict[str, str] = {}
     size: int = 0
     expected: int | None = None

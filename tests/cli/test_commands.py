@@ -272,54 +272,17 @@ second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']
     assert "go with --pipeline" in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
 
 
-def test_a_file_of_tasks_runs_many_and_continues_where_it_was_stopped(agentraft: Agentraft, project: Path) -> None:
-    lines = [json.dumps({"goal": f"memo {number}"}) for number in range(12)]
-    named = json.dumps({"goal": "one\u2028line\x85", "id": "named-1"}, ensure_ascii=False)
-    (project / "tasks.jsonl").write_text("\n".join([*lines, "", named]))
-    said = agentraft("run", "memo", "--tasks", "tasks.jsonl", "--concurrency", "4")
-    assert said.out == "13 runs, 13 succeeded\n"
-    assert "13/13 runs" in said.err
-    document = agentraft("run", "memo", "--tasks", "tasks.jsonl", "--json", "--quiet").document
-    assert len(document["runs"]) == 13
-    assert {run["status"] for run in document["runs"]} == {"succeeded"}
-    listed = agentraft("ls", "--text", "tasks-", "--all", "--json").document["runs"]
-    assert len(listed) == 12, "the same tasks again are the same runs"
-    for bad in ("{", "[]", '{"goal": 1}', '{"inputs": {}}', '{"goal": "g", "more": 1}'):
-        (project / "bad.jsonl").write_text(bad)
-        assert "bad.jsonl, line 1" in agentraft("run", "memo", "--tasks", "bad.jsonl", code=2).err
-
-
-def test_a_file_of_tasks_ends_when_people_are_waited_for_and_continues_after_them(agentraft: Agentraft, project: Path) -> None:
-    lines = [{"goal": "one", "id": "ask-1"}, {"goal": "two", "id": "ask-2"}]
-    (project / "asking.jsonl").write_text("\n".join(map(json.dumps, lines)))
-    said = agentraft("run", "more:gated", "--tasks", "asking.jsonl", code=3)
-    assert said.out.startswith("2 runs, 0 succeeded, 2 waiting\n")
-    assert "0/2 runs, 2 wait for a person" in said.err
-    assert "agentraft approve RUN" in said.err
-    assert not re.search(r"[^\n -~]", said.err), "no control characters where nobody looks at a terminal"
-    agentraft("approve", "ask-1")
-    again = agentraft("run", "more:gated", "--tasks", "asking.jsonl", "--json", "--quiet", code=3).document
-    assert [(run["run_id"], run["status"]) for run in again["runs"]] == [("ask-1", "succeeded"), ("ask-2", "waiting")]
-
-
-def test_a_run_that_cannot_be_begun_or_resumed_stops_no_other(agentraft: Agentraft, project: Path) -> None:
-    agentraft("run", "memo", "--goal", "one", "--id", "taken", "--quiet")
-    lines = [{"goal": "one", "id": "free-1"}, {"goal": "another", "id": "taken"}, {"goal": "one", "id": "free-2"}]
-    (project / "mixed.jsonl").write_text("\n".join(map(json.dumps, lines)))
-    said = agentraft("run", "memo", "--tasks", "mixed.jsonl", "--concurrency", "1", "--quiet", code=1)
-    assert said.out.startswith("3 runs, 2 succeeded\n")
-    assert re.search(r"taken +failed +RunIdConflict: run 'taken' was admitted before", said.out)
+def test_missing_run_does_not_stop_resume_of_others(agentraft: Agentraft) -> None:
+    for run_id in ("free-1", "free-2"):
+        agentraft("run", "memo", "--goal", "one", "--id", run_id, "--quiet")
     resumed = agentraft("resume", "free-1", "nowhere", "free-2", "--json", code=1).document
     assert {run["run_id"]: run["status"] for run in resumed["runs"]} == {"free-1": "succeeded", "nowhere": "failed", "free-2": "succeeded"}
-    assert "cannot be imported" in agentraft("run", "no.module:x", "--tasks", "mixed.jsonl", code=2).err
 
 
 def test_what_cannot_be_run_is_a_usage_error(agentraft: Agentraft, project: Path) -> None:
     (project / "unfinished.py").write_text("it = Pipeline(")
     for words, text in (
         (("run", "memo"), "give the task"),
-        (("run", "memo", "--tasks", "agentraft.toml", "--id", "one"), "--id and --input go with --goal"),
-        (("run", "memo", "--tasks", "agentraft.toml", "--input", "n=1"), "--id and --input go with --goal"),
         (("resume", "some", "--budget", "attempts=9"), "go with --pipeline"),
         (("resume", "some", "--verifier", "more:lenient"), "go with --pipeline"),
         (("run", "nothing", "--goal", "g"), "neither module:variable nor a name in"),

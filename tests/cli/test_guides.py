@@ -55,7 +55,7 @@ def test_wrong_verdicts_guide(agentraft: Callable[..., Said], tmp_path: Path, mo
 
 def test_calibration_guide(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    names = follow("calibration.md", lambda words: agentraft(*words, code=3 if words[0] == "run" else 0), tmp_path)
+    names = follow("calibration.md", lambda words: agentraft(*words, code=3 if "run" in words[:2] else 0), tmp_path)
 
     async def approve_and_calibrate() -> Any:
         store = InMemoryCheckpointStore()

@@ -1,0 +1,501 @@
+"""The commands `agentraft batch ...`: run a pipeline over a table, inspect the rows, and export them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import signal
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from agentraft_ray._cli.options import Command, RunOptions, by_option, client_of, json_option, pair, run_options, store_options
+from agentraft_ray._cli.output import APPROVAL, FAILED, INTERRUPTED, OK, STOPPED, SUSPENDED, Printer, ago, count, only_results_on_stdout
+from agentraft_ray._cli.run import cluster_of, work_of
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
+from agentraft_ray.batch._display import cost_text, progress_text
+from agentraft_ray.cluster._progress import ProgressLine
+from agentraft_ray.errors import BatchNotFound, InvalidConfig
+
+if TYPE_CHECKING:
+    from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray.client import Client
+    from agentraft_ray.client._coordinator import Coordinator
+    from agentraft_ray.cluster._settings import ClusterSettings
+
+__all__ = ["batch"]
+
+T = TypeVar("T")
+_Progress = Callable[[BatchStatus], None]
+
+_MAX_CAUSES = 10
+_MAX_CELL_CHARS = 300
+_POLL_S = 0.5
+
+_EXIT_CODES = """\b
+Exit codes of run, retry and status --wait:
+  0    every row has succeeded
+  1    rows have failed or were cancelled
+  2    invalid arguments or configuration
+  3    the remaining rows wait for a decision or a repair
+  4    the batch is paused, for example by its budget or failure rate
+  5    rows remain, and no process is running the batch
+  130  interrupted; repeat the command to continue
+"""
+
+
+@click.group(epilog=_EXIT_CODES)
+def batch() -> None:
+    """Run a pipeline once for each row of a table, and export the verified results.
+
+    \b
+    Example:
+      agentraft batch run triage:pipeline tickets.parquet --name november --id-column ticket_id --goal "Answer the ticket"
+      agentraft batch status november
+      agentraft batch retry november
+      agentraft batch export november results.parquet
+    """
+
+
+def _filter_options(command: Command) -> Command:
+    """Add the options that select rows, and pass them to the command as `filters`."""
+
+    @click.option("--status", "statuses", multiple=True, type=click.Choice(ROW_STATUSES), help="Select rows by status. May be repeated.")
+    @click.option("--cause", help="Select the rows with this cause, as `batch status` lists it.")
+    @click.option("--id", "ids", multiple=True, help="Select the row with this id. May be repeated.")
+    @functools.wraps(command)
+    def with_filters(*args: Any, statuses: tuple[Any, ...], cause: str | None, ids: tuple[str, ...], **kwargs: Any) -> Any:
+        return command(*args, filters=RowFilter(status=statuses or None, cause=cause, ids=ids or None), **kwargs)
+
+    return with_filters
+
+
+def _execution_options(command: Command) -> Command:
+    """Add the options that `run` and `retry` share."""
+    options = (
+        click.option("--output", "-o", metavar="PATH", help="Export the results there at the end; see `batch export`."),
+        click.option(
+            "--budget",
+            "total",
+            multiple=True,
+            metavar="NAME=N",
+            help="The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It is stored with the batch.",
+        ),
+        click.option("--concurrency", "max_concurrency", type=click.IntRange(1), help="The most rows in progress (default 100)."),
+        click.option("--max-failure-rate", type=click.FloatRange(0, 1), help="Pause above this share of failed rows (default 0.5)."),
+        click.option("--canary", type=click.IntRange(0), help="Start no other row until this many have ended within that rate."),
+        click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as `wrap` finds it)."),
+        click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default if RAY_ADDRESS is set) or in this process."),
+        click.option("--quiet", is_flag=True, help="Show no progress."),
+    )
+    command = run_options(json_option(store_options(command)), budget_flag="--row-budget")
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+@batch.command(epilog=_EXIT_CODES)
+@click.argument("pipeline")
+@click.argument("rows", metavar="[INPUT]", required=False)
+@click.option("--name", required=True, help="The name under which the batch is stored.")
+@click.option("--id-column", help="The column that identifies a row (default: the whole row).")
+@click.option("--goal", help='The goal of every row (default: the column "goal").')
+@_execution_options
+def run(pipeline: str, rows: str | None, name: str, id_column: str | None, goal: str | None, **options: Any) -> int:
+    """Run a batch, or continue it. Rows that have ended never run again.
+
+    PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a Parquet, JSONL, CSV or TSV file, or a
+    directory of them, on disk or at an s3:// URL. Without INPUT, only the rows that have started continue.
+
+    \b
+    Examples:
+      agentraft batch run triage:pipeline in.csv --name test --goal "Answer the ticket" -o out.jsonl
+      agentraft batch run triage:pipeline s3://tickets/in/ --name november --id-column ticket_id --budget usd=20 --canary 20 --cluster
+    """
+    job = _Job(name, **options)
+    return job.execute(pipeline, lambda one, progress: one.run(progress=progress), rows=rows, id_column=id_column, goal=goal)
+
+
+@batch.command(epilog=_EXIT_CODES)
+@click.argument("name")
+@_filter_options
+@click.option("--pipeline", default="", metavar="MODULE:PIPELINE", help="The pipeline (default: the one that ran the batch last).")
+@click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
+@click.option("--fresh", is_flag=True, help="Replay no recorded call of the failed step. Its effects still do not run again.")
+@by_option
+@_execution_options
+def retry(name: str, filters: RowFilter, pipeline: str, step: str | None, fresh: bool, by: str, **options: Any) -> int:
+    """Run rows again, by default the failed ones, with the current code of the pipeline.
+
+    Committed steps are kept unless their `version` has changed, and no effect runs twice. An output or question that waits for a human
+    is discarded.
+
+    \b
+    Examples:
+      agentraft batch retry november
+      agentraft batch retry november --status failed --status waiting --pipeline triage:with_new_prompt
+      agentraft batch retry november --status succeeded --step reply
+    """
+    job = _Job(name, **options)
+    if not pipeline and (job.verifier or job.settings.given):
+        raise click.UsageError("--verifier and the settings of runs require --pipeline.")
+    if filters["status"] is None and filters["ids"] is None:
+        filters["status"] = "failed"
+
+    def start(one: AsyncBatch, progress: _Progress) -> Awaitable[BatchStatus]:
+        if step is None:
+            return one.retry(fresh=fresh, by=by, progress=progress, **filters)
+        return one.fork(step, by=by, progress=progress, **filters)
+
+    return job.execute(pipeline, start)
+
+
+class _Job:
+    """One execution of `run` or `retry`. The arguments are those of `_execution_options`."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        output: str | None,
+        total: tuple[str, ...],
+        verifier: str,
+        cluster: bool | None,
+        quiet: bool,
+        settings: RunOptions,
+        printer: Printer,
+        place: ClusterSettings,
+        **limits: Any,
+    ) -> None:
+        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
+
+        if output is not None:
+            check_destination(output)
+        self.verifier, self.settings = verifier, settings
+        self._name, self._output, self._printer, self._place = name, output, printer, place
+        self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
+        self._line = None if quiet else ProgressLine()
+        self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
+
+    def execute(self, pipeline: str, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]], **source: Any) -> int:
+        """Call `start` with the batch, print the result, and return the exit code."""
+        sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
+        with only_results_on_stdout(), _sigterm_as_ctrl_c(), _file_errors(), self._coordinator(pipeline) as coordinator:
+            one = coordinator.batch(name=self._name, **source, **self._limits).aio
+            try:
+                (status, causes), is_interrupted = coordinator.connection.block_on(self._run(one, start), may_block_loop=False), False
+            except KeyboardInterrupt:
+                try:
+                    (status, causes), is_interrupted = coordinator.connection.block_on(_summary(one), may_block_loop=False), True
+                except BatchNotFound:
+                    raise KeyboardInterrupt from None
+        if self._line is not None:
+            self._line.end(progress_text(status))
+        _print_status(self._printer, status, causes, advises=not is_interrupted)
+        if is_interrupted:
+            rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
+            self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")
+            return INTERRUPTED
+        if self._output is not None:
+            is_written = status.state in ("finished", "waiting")
+            self._printer.note(f"Wrote {self._output}." if is_written else f"{self._output} was not written, because rows remain.")
+        return _exit_code(status)
+
+    def _how_to_continue(self, status: BatchStatus, source: Mapping[str, Any]) -> str:
+        if source:
+            return "Repeat the command to continue. Rows that have ended will not run again."
+        return f"To continue without retrying any row a second time: agentraft batch retry {status.name} --status pending"
+
+    async def _run(
+        self, one: AsyncBatch, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]]
+    ) -> tuple[BatchStatus, dict[str, int]]:
+        status = await start(one, lambda status: None if self._line is None else self._line(progress_text(status)))
+        if self._output is not None and status.state in ("finished", "waiting"):
+            await one.export(self._output)
+        return status, await one.causes()
+
+    @contextmanager
+    def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
+        from agentraft_ray._api import coordinator_of  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
+        from agentraft_ray.cluster._stores import cipher_of, store_of  # noqa: PLC0415
+
+        place = self._place
+        if pipeline:
+            work = work_of(pipeline, self.verifier, self.settings, place, None)
+            path, verifier, settings = work.pipeline, work.verifier, work.settings
+        else:
+            path, verifier, settings = _with_client(place, self._last_pipeline)
+        if self._on_cluster:
+            with cluster_of(place) as cluster:
+                yield cluster.coordinator(path, verifier or None, settings, None)
+            return
+        found, store = load_reference(path, verifier, settings), store_of(place)
+        coordinator = coordinator_of(found.compiled, store, cipher_of(place), owns_store=True, lease_ttl_s=place.lease_ttl_s)
+        coordinator.connection.block_on(coordinator.connection.call(keep(store, found)), may_block_loop=False)
+        yield coordinator
+
+    async def _last_pipeline(self, client: Client) -> tuple[str, str, RunSettings]:
+        from agentraft_ray._runtime.definitions import Definition, document_name  # noqa: PLC0415
+        from agentraft_ray.actors.rpc.messages import decode  # noqa: PLC0415
+
+        status = await client.batch(self._name).status(refresh=False)
+        data = await client.store.document(document_name(bytes.fromhex(status.fingerprint)))
+        definition: Definition | None = None if data is None else decode(data, Definition)
+        if definition is None or not definition.is_by_path:
+            raise InvalidConfig(f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE.")
+        return definition.pipeline, definition.verifier, definition.settings
+
+
+@contextmanager
+def _sigterm_as_ctrl_c() -> Iterator[None]:
+    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise click.ClickException(f"A file cannot be read or written: {error}") from None
+
+
+@batch.command("list")
+@json_option
+@store_options
+def list_command(printer: Printer, place: ClusterSettings) -> int:
+    """List the batches, newest first.
+
+    \b
+    Examples:
+      agentraft batch list --json
+    """
+    found = _with_client(place, lambda client: client.batches())
+    if printer.as_json:
+        printer.document({"batches": [one.to_dict() for one in found]})
+    elif not found:
+        printer.note("The store has no batches. Start one with `agentraft batch run`.")
+    else:
+        printer.table(
+            ("batch", "pipeline", "state", "rows", "succeeded", "failed", "waiting", "cost", "updated"),
+            [
+                (
+                    one.name,
+                    one.pipeline,
+                    one.state,
+                    one.total,
+                    one.succeeded,
+                    one.failed,
+                    one.waiting,
+                    cost_text(one.cost),
+                    ago(one.updated_at),
+                )
+                for one in found
+            ],
+        )
+    return OK
+
+
+@batch.command("status", epilog=_EXIT_CODES)
+@click.argument("name")
+@click.option("--wait", is_flag=True, help="Show the progress until no process runs the batch, and exit as `batch run` does.")
+@json_option
+@store_options
+def status_command(name: str, wait: bool, printer: Printer, place: ClusterSettings) -> int:
+    """Show the progress and cost of a batch, and why rows have failed or wait.
+
+    \b
+    Examples:
+      agentraft batch status november
+      agentraft batch status november --wait --json
+    """
+
+    async def read(client: Client) -> tuple[BatchStatus, dict[str, int]]:
+        one, line = client.batch(name), ProgressLine()
+        while wait and (status := await one.status(refresh=False)).state == "running":
+            line(progress_text(status))
+            await asyncio.sleep(_POLL_S)
+        if wait:
+            line.end(progress_text(status))
+        return await _summary(one)
+
+    status, causes = _with_client(place, read, follows=wait)
+    _print_status(printer, status, causes)
+    return _exit_code(status) if wait else OK
+
+
+@batch.command("rows")
+@click.argument("name")
+@_filter_options
+@click.option("--start", type=click.IntRange(0), default=0, help="The first position to consider.")
+@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="The most rows to list.")
+@json_option
+@store_options
+def rows_command(name: str, filters: RowFilter, start: int, limit: int, printer: Printer, place: ClusterSettings) -> int:
+    """List rows with their runs, for `agentraft show`. --json adds their inputs and effects.
+
+    \b
+    Examples:
+      agentraft batch rows november --status failed
+      agentraft batch rows november --id "ZD #4411" --json
+    """
+    rows = _with_client(place, lambda client: client.batch(name).rows(start=start, limit=limit, with_inputs=printer.as_json, **filters))
+    if printer.as_json:
+        printer.document({"rows": [row.to_dict() for row in rows]})
+        return OK
+    texts = [abbreviated(row.reason or ("" if row.output is None else str(row.output)), _MAX_CELL_CHARS) for row in rows]
+    printer.table(
+        ("position", "id", "status", "run", "output or reason"),
+        [(row.position, row.id, row.status, row.run_id, text) for row, text in zip(rows, texts, strict=True)],
+    )
+    if len(rows) == limit:
+        printer.note(f"For the next rows, add --start {rows[-1].position + 1}")
+    return OK
+
+
+@batch.command()
+@click.argument("name")
+@click.argument("destination")
+@_filter_options
+@json_option
+@store_options
+def export(name: str, destination: str, filters: RowFilter, printer: Printer, place: ClusterSettings) -> int:
+    """Write the results in the order of the input, replacing an earlier export.
+
+    DESTINATION is a .parquet, .jsonl or .csv file, or a directory for Parquet files, on disk or at an s3:// URL.
+
+    \b
+    Examples:
+      agentraft batch export november s3://tickets/out/
+      agentraft batch export november failed.csv --status failed
+    """
+
+    async def write(client: Client) -> tuple[int, BatchStatus]:
+        one = client.batch(name)
+        return await one.export(destination, **filters), await one.status(refresh=False)
+
+    with _file_errors():
+        written, status = _with_client(place, write)
+    if status.state != "finished":
+        printer.note(f"The batch has not finished: {progress_text(status)}")
+    return _print_count(printer, "Exported", written)
+
+
+@batch.command()
+@click.argument("name")
+@_filter_options
+@click.option("--all", "everything", is_flag=True, help="Approve every waiting row. Required if no filter is given.")
+@click.option("--step", help="Approve only this step.")
+@click.option("--note", default="", help="A note for the logs.")
+@by_option
+@json_option
+@store_options
+def approve(
+    name: str, filters: RowFilter, everything: bool, step: str | None, note: str, by: str, printer: Printer, place: ClusterSettings
+) -> int:
+    """Approve the outputs and step starts that rows wait for. Questions need `agentraft answer`.
+
+    The rows continue automatically on a cluster or while the batch is running, and otherwise with the next `batch run`.
+
+    \b
+    Examples:
+      agentraft batch approve november --cause approval:publish
+      agentraft batch approve november --all --note "Checked a sample"
+    """
+    _require_selection(filters, everything or step is not None)
+    return _print_count(
+        printer, "Approved", _with_client(place, lambda client: client.batch(name).approve(step, by=by, note=note, **filters))
+    )
+
+
+@batch.command()
+@click.argument("name")
+@_filter_options
+@click.option("--all", "everything", is_flag=True, help="Cancel every unfinished row and pause the batch. Required without a filter.")
+@by_option
+@json_option
+@store_options
+def cancel(name: str, filters: RowFilter, everything: bool, by: str, printer: Printer, place: ClusterSettings) -> int:
+    """Cancel rows that have not ended. `batch retry --status cancelled` runs them again.
+
+    \b
+    Examples:
+      agentraft batch cancel november --status waiting
+      agentraft batch cancel november --all
+    """
+    _require_selection(filters, everything)
+    return _print_count(printer, "Cancelled", _with_client(place, lambda client: client.batch(name).cancel(by=by, **filters)))
+
+
+def _require_selection(filters: RowFilter, everything: bool) -> None:
+    if not everything and all(value is None for value in filters.values()):
+        raise click.UsageError("Select rows with --status, --cause or --id, or pass --all.")
+
+
+def _with_client(place: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False) -> T:
+    async def call() -> T:
+        async with client_of(place, follows=follows) as client:
+            return await work(client)
+
+    return asyncio.run(call())
+
+
+async def _summary(one: AsyncBatch) -> tuple[BatchStatus, dict[str, int]]:
+    return await one.status(), await one.causes()
+
+
+def _exit_code(status: BatchStatus) -> int:
+    if status.state == "paused":
+        return STOPPED
+    if status.state in ("running", "interrupted"):
+        return SUSPENDED
+    if status.failed or status.cancelled:
+        return FAILED
+    return APPROVAL if status.waiting else OK
+
+
+def _print_count(printer: Printer, verb: str, rows: int) -> int:
+    if printer.as_json:
+        printer.document({"rows": rows})
+    else:
+        printer.line(f"{verb} {count(rows, 'row')}.")
+    return OK
+
+
+def _print_status(printer: Printer, status: BatchStatus, causes: Mapping[str, int], *, advises: bool = True) -> None:
+    if printer.as_json:
+        printer.document(status.to_dict() | {"causes": causes})
+        return
+    counts = ", ".join(f"{number:,} {name}" for name in ROW_STATUSES if (number := getattr(status, name)))
+    printer.line(f"Batch {status.name} is {status.state}: {counts or 'no rows'}")
+    printer.line(progress_text(status) if status.state == "running" else f"Cost: {cost_text(status.cost)}")
+    if status.reason:
+        printer.line(status.reason)
+    if causes:
+        printer.table(("rows", "cause"), [(f"{number:,}", cause) for cause, number in list(causes.items())[:_MAX_CAUSES]])
+    if len(causes) > _MAX_CAUSES:
+        printer.note(f"--json lists all {len(causes):,} causes.")
+    for line in _advice(status) if advises else ():
+        printer.note(line)
+
+
+def _advice(status: BatchStatus) -> Iterator[str]:
+    if status.state in ("paused", "interrupted"):
+        yield f"To continue: agentraft batch run PIPELINE INPUT --name {status.name}"
+    if status.failed:
+        yield f"To see the failed rows: agentraft batch rows {status.name} --status failed"
+        yield f"To run them again: agentraft batch retry {status.name}"
+    if status.waiting:
+        yield f"To see the waiting rows: agentraft batch rows {status.name} --status waiting"
+        yield f"After `agentraft batch approve` or `agentraft answer`: agentraft batch run PIPELINE --name {status.name}"

@@ -1,0 +1,118 @@
+"""`agentraft batch`."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import Said
+
+pytestmark = pytest.mark.server
+
+Agentraft = Callable[..., Said]
+
+ORDERS = """
+import asyncio
+from pathlib import Path
+from agentraft_ray import NonRetryableError, Pipeline, Step
+
+async def ship(ctx) -> str:
+    print("a step prints")
+    ctx.spend(tokens=100, usd=0.01)
+    if Path(f"broken-{ctx.task.id}").exists():
+        raise NonRetryableError("no address\\x1b[31m")
+    if Path(f"slow-{ctx.task.id}").exists():
+        Path("started").touch()
+        await asyncio.sleep(600)
+    return f"shipped {ctx.task.id}"
+
+pipeline = Pipeline([Step("ship", ship)], name="orders")
+other = Pipeline([Step("ship", lambda ctx: "by air", version="2")], name="orders")
+"""
+
+
+def run_command(project: Path, name: str, count: int, pipeline: str = "orders:pipeline") -> list[str]:
+    (project / "orders.py").write_text(ORDERS)
+    (project / f"{name}.csv").write_text("order\n" + "".join(f"{name}{number}\n" for number in range(count)))
+    return ["batch", "run", pipeline, f"{name}.csv", "--name", name, "--id-column", "order", "--goal", "Ship"]
+
+
+def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
+    (project / "broken-a1").touch()
+    said = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)
+    assert said.out.startswith("Batch a is finished: 2 succeeded, 1 failed\nCost: $0.0300, 300 tokens\n")
+    assert re.search(r"1 +NonRetryableError:ship", said.out)
+    assert "[############] 3/3 rows, 1 failed, $0.0300" in said.err
+    assert "agentraft batch retry a" in said.err
+    assert len((project / "a.jsonl").read_text().splitlines()) == 3
+    listed = agentraft("batch", "rows", "a", "--status", "failed").out
+    assert "no address" in listed
+    assert "\x1b" not in listed
+    assert agentraft("batch", "status", "a", "--json").document["causes"] == {"NonRetryableError:ship": 1}
+    agentraft("batch", "status", "a", "--wait", code=1)
+
+    (project / "broken-a1").unlink()
+    status = agentraft("batch", "retry", "a", "--json").document
+    assert (status["succeeded"], status["cost"]["tokens"]) == (3, 400)
+    agentraft("batch", "retry", "a", "--id", "a0", "--pipeline", "orders:other")
+    agentraft("batch", "retry", "a", "--id", "a2", "--step", "ship")  # with the pipeline that ran last
+    assert agentraft("batch", "export", "a", "a.jsonl").out == "Exported 3 rows.\n"
+    outputs = [json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()]
+    assert [output.strip('"') for output in outputs] == ["by air", "shipped a1", "by air"]
+    assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "list").out)
+
+
+def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
+    command = [*run_command(project, "b", 5), "-o", "b.jsonl"]
+    said = agentraft(*command, "--budget", "tokens=250", code=4)
+    assert "200 of 250 tokens" in said.out
+    assert "b.jsonl was not written" in said.err
+    assert "has not finished" in agentraft("batch", "export", "b", "b.jsonl").err
+    assert agentraft(*command, "--budget", "tokens=1000", "--json").document["succeeded"] == 5
+
+
+def test_approve_and_cancel_by_filter(agentraft: Agentraft, project: Path) -> None:
+    agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
+    assert "--all" in agentraft("batch", "approve", "c", code=2).err
+    assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"
+    assert agentraft("batch", "approve", "c", "--id", "c1", "--id", "c2", "--json").document == {"rows": 2}
+    agentraft("batch", "run", "more:gated", "--name", "c", code=1)
+    rows = agentraft("batch", "rows", "c", "--json").document["rows"]
+    assert [(row["inputs"]["order"], row["status"]) for row in rows] == [("c0", "cancelled"), ("c1", "succeeded"), ("c2", "succeeded")]
+
+
+def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: Path) -> None:
+    command = run_command(project, "d", 1)
+    assert "no batch 'd'" in agentraft("batch", "status", "d", code=1).err
+    assert "no batch 'd'" in agentraft("batch", "retry", "d", code=1).err
+    assert "must end in" in agentraft(*command, "-o", "d.xlsx", code=2).err
+    assert "'nothing'" in agentraft(*command, "--id-column", "nothing", code=2).err
+    assert "tokens or usd" in agentraft(*command, "--budget", "attempts=3", code=2).err
+    assert "cannot be read or written" in agentraft(*command, "-o", "d.csv/out.csv", code=1).err
+
+
+def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
+    command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
+    (project / "slow-e1").touch()
+    process = subprocess.Popen([sys.executable, "-m", "agentraft_ray", *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    try:
+        while not (project / "started").exists():
+            assert process.poll() is None, process.communicate()
+            time.sleep(0.02)
+        process.send_signal(signal.SIGTERM)  # handled as Ctrl-C, which a background job would ignore
+        out, err = process.communicate(timeout=120)
+    finally:
+        process.kill()
+    assert process.returncode == 130, err
+    assert "Repeat the command to continue" in err
+    assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("interrupted", 1)
+    (project / "slow-e1").unlink()
+    assert agentraft(*command).document["succeeded"] == 3
