@@ -150,9 +150,9 @@ class AsyncBatch:
 
     async def _run(self, table: BatchTable, source: BatchInput | None, progress: Callable[[BatchStatus], None] | None) -> BatchStatus:
         on_head = None if progress is None else lambda head: progress(_status_of(self.name, head, is_driven=True))
+        self._is_consumed = self._is_consumed or isinstance(source, Iterator)
         try:
             async with self._driving(table, source, is_whole=True) as (runner, head, reader):
-                self._is_consumed = self._is_consumed or isinstance(source, Iterator)
                 await Driver(runner, table, head, on_head).run(reader)
         except asyncio.CancelledError:
             with contextlib.suppress(StoreError, BatchNotFound):
@@ -213,7 +213,6 @@ class AsyncBatch:
                 stored = await table.head()
             if source is not None:
                 reader = await user_threads.run(RowReader, source, self._settings_over(stored), runner.compiled.limits)
-                stack.callback(reader.close)
             if stored is None:
                 await table.create()
             owner = await stack.enter_async_context(Owner(self._client.store, self._client.lease_ttl_s, "batch-"))

@@ -16,6 +16,7 @@ import sqlite3
 import sys
 import time
 import urllib.parse
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from functools import partial
@@ -116,6 +117,8 @@ class RowReader:
         self._check_columns()
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
         self._seen = sqlite3.connect("", check_same_thread=False)
+        # After a cancellation a thread may still be reading, and SQLite must not be closed while it is in use.
+        weakref.finalize(self, self._seen.close).atexit = False
         self._seen.execute("CREATE TABLE seen (key TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
 
     def _take(self) -> list[Any]:
@@ -144,10 +147,6 @@ class RowReader:
         """Return the next rows, or an empty list at the end."""
         records, self._ahead = self._ahead or self._take(), []
         return [self._row(record, salt) for record in records]
-
-    def close(self) -> None:
-        """Delete the temporary database."""
-        self._seen.close()
 
     def _row(self, record: Any, salt: bytes) -> InputRow:
         row_id, task, problem = None, None, ("", "")

@@ -6,7 +6,9 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
 import time
+from collections import UserDict
 from pathlib import Path
 from typing import Any
 
@@ -172,6 +174,30 @@ async def test_interrupted_batch_continues() -> None:
         gate.set()
         assert (await batch.run()).succeeded == 10
     assert set(shop.calls.values()) == set(shop.refunds.values()) == {1}
+
+
+async def test_cancellation_does_not_close_the_reader_under_its_thread() -> None:
+    is_reading, may_continue, read = threading.Event(), threading.Event(), list[int]()
+
+    class Row(UserDict[str, int]):
+        def __getitem__(self, name: str) -> int:
+            is_reading.set()
+            may_continue.wait(60)
+            read.append(self.data[name])
+            return read[-1]
+
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        batch = batch_of(coordinator, iter([Row(id=0), Row(id=1)]))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("agentraft_ray.batch._input._MAX_CHUNK_S", 60)
+            running = asyncio.create_task(batch.run())
+            await until(is_reading.is_set)
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+        may_continue.set()
+        await until(lambda: read == [0, 1])
+        with pytest.raises(InvalidConfig, match="read in part"):
+            await batch.run()
 
 
 async def test_two_drivers_run_each_row_once() -> None:
