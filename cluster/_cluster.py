@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import AsyncIterable, Callable, Iterable
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
@@ -226,7 +227,8 @@ class Cluster(ClusterClient):
 
     def _coordinator(self, compiled: CompiledPipeline, on_event: EventHook | None = None) -> Coordinator:
         client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
-        return Coordinator(compiled, client, ClusterConnection(self, compiled, client), on_event)
+        join = partial(_joined_coordinator, self.name, compiled.definition)
+        return Coordinator(compiled, client, ClusterConnection(self, compiled, client, join), on_event)
 
     async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
         """Log which steps wait for workers that the program that launched this deployment has yet to start."""
@@ -350,3 +352,9 @@ def _close_all() -> None:
 
 atexit.register(_close_all)  # Ray registered its own hook when it was imported: it runs after ours
 os.register_at_fork(after_in_child=_launched.clear)  # a forked child ends by itself
+
+
+def _joined_coordinator(name: str, definition: bytes) -> Coordinator:
+    """Join a deployment from a Ray worker, and return a coordinator for an encoded definition."""
+    cluster = Cluster.connect(name=name)
+    return cluster.background.run(cluster._hosted(definition, None))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -15,7 +15,7 @@ from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import Submitted, background_result
+from agentraft_ray.client._coordinator import Coordinator, Submitted, background_result
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.events import Event
@@ -68,8 +68,9 @@ class _Relay:
 class ClusterConnection:
     """See `ManagerConnection`. All calls are executed on the cluster's event loop."""
 
-    def __init__(self, cluster: ClusterClient, compiled: CompiledPipeline, client: Client) -> None:
+    def __init__(self, cluster: ClusterClient, compiled: CompiledPipeline, client: Client, join: Callable[[], Coordinator]) -> None:
         self._client = client
+        self._join = join  # can be pickled, and returns the same coordinator in another process
         self.cluster = cluster
         self._compiled = compiled
         self._background: set[asyncio.Task[RunResult]] = set()
@@ -154,6 +155,14 @@ class ClusterConnection:
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """See `ManagerConnection.call`."""
         return await self.cluster.background.wait(work)
+
+    def map_dataset(
+        self, dataset: object, name: str, settings: Mapping[str, Any], keep_columns: Sequence[str], actors: int, max_concurrency: int
+    ) -> Any:
+        """See `Batch.map_dataset`."""
+        from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
+
+        return DatasetStage(name, settings, keep_columns).apply(dataset, self._join, actors, max_concurrency)
 
     def follows(self, run_id: str) -> bool:
         """See `ManagerConnection.follows`."""

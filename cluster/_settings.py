@@ -133,7 +133,9 @@ class ClusterSettings(LayeredSettings):
     workers: int | None = Field(
         None, ge=1, description="The number of workers for steps without resource requests. Defaults to Ray's free CPUs, up to 8."
     )
-    worker_cpus: float = Field(0.5, ge=0, description="The CPUs that each of these workers reserves.")
+    worker_cpus: float = Field(
+        0.25, ge=0, description="The CPUs that each of these workers reserves."
+    )  # of two, Ray Data needs a whole one
     group_workers: int = Field(1, ge=1, description="The minimum number of workers for each group of steps with equal resource requests.")
     max_group_workers: int | None = Field(None, ge=1, description="The size to which a group grows under load. Defaults to group_workers.")
     group_idle_s: float = Field(60.0, gt=0, description="Idle seconds after which a group's additional workers are stopped.")

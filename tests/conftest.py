@@ -30,6 +30,7 @@ os.environ.setdefault("RAY_worker_niceness", "5")
 # Tests that start Ray are the longest: `make test` begins with them, in two of its processes. More at a time would starve all others.
 RAY_GROUPS = {
     "tests/ray/test_programs.py": "own rays",
+    "tests/ray/test_ray_data.py": "own rays",
     "tests/ray/test_telemetry.py": "own rays",
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",

@@ -24,7 +24,7 @@ from agentraft_ray.batch._export import Exporter, check_destination
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_outcome, refresh
-from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort
+from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, columns_of, concatenated, data_frame, merged
 from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Redo, Settings, batch_names
@@ -100,6 +100,7 @@ class AsyncBatch:
         self._source = source
         self._is_consumed = False
         self._settings = settings or {}
+        self._shared: dict[tuple[asyncio.AbstractEventLoop, int], tuple[BatchTable, asyncio.Semaphore]] = {}  # see `_process`
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -187,7 +188,9 @@ class AsyncBatch:
     async def _process(self, table: BatchTable, source: BatchInput) -> pa.Table:
         async with self._driving(table, source, is_whole=False) as (runner, head, reader):
             assert reader is not None
-            placed = await Driver(runner, table, head).process(reader)
+            limit = head.settings.max_concurrency  # concurrent calls share it, and one table, so that their writes do not conflict
+            table, slots = self._shared.setdefault((asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit)))
+            placed = await Driver(runner, table, head).process(reader, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
             part = placed[start : start + CHUNK_ROWS]
@@ -200,6 +203,42 @@ class AsyncBatch:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
                 results.append(row)
         return arrow_table(results, head.columns)
+
+    async def map_dataset(self, dataset: ray.data.Dataset, *, keep_columns: Sequence[str] = (), actors: int = 1) -> ray.data.Dataset:
+        """Return a lazy Ray Dataset with the result of each row. No row passes through this process.
+
+        The rows run on the cluster when the dataset is consumed. If it is consumed again, or Ray
+        repeats a task, rows that have ended do not run again. Like `run`, this call ends a pause.
+
+        Args:
+            dataset: The rows.
+            keep_columns: Input columns to append to the columns of `schema`.
+            actors: The number of Ray Data actors that submit rows. Each has up to `max_concurrency`
+                rows in progress, and reserves no CPU.
+
+        Raises:
+            InvalidConfig: The coordinator has no cluster or has an `on_event` hook, the batch was
+                created with rows, or an argument is invalid.
+        """
+        runner, taken = self._require_runner(), (await self.schema()).names
+        if not isinstance(runner.connection, DatasetPort):
+            raise InvalidConfig("map_dataset requires a cluster. Pass cluster= to wrap(), or pass the dataset to batch() and call run().")
+        if runner.on_event is not None:
+            raise InvalidConfig("on_event must be left unset for map_dataset, because the events do not reach this process.")
+        if self._source is not None:
+            raise InvalidConfig("A batch for map_dataset must be created without rows. Pass the dataset only to map_dataset.")
+        if type(actors) is not int or actors < 1:
+            raise InvalidConfig(f"actors must be a positive integer, got {actors!r}.")
+        if isinstance(keep_columns, str) or len({*keep_columns, *taken}) < len(keep_columns) + len(taken):
+            raise InvalidConfig(f"keep_columns must be a list of names other than {taken}, got {keep_columns!r}. Rename those columns.")
+
+        async def start(table: BatchTable) -> Head:
+            await table.create()
+            await table.change_head(lambda head: self._configure(head, runner))
+            return await table.change_head(unpause)
+
+        limit = (await self._call(start)).settings.max_concurrency
+        return await user_threads.run(runner.connection.map_dataset, dataset, self.name, self._settings, tuple(keep_columns), actors, limit)
 
     @contextlib.asynccontextmanager
     async def _driving(
@@ -760,6 +799,7 @@ class Batch:
 
     run = _blocking(AsyncBatch.run)
     process = _blocking(AsyncBatch.process)
+    map_dataset = _blocking(AsyncBatch.map_dataset)
     pause = _blocking(AsyncBatch.pause)
     unpause = _blocking(AsyncBatch.unpause)
     status = _blocking(AsyncBatch.status)

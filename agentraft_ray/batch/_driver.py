@@ -91,8 +91,8 @@ class Driver:
         """Continue the unfinished rows, run the new rows of the input, and wait for other drivers."""
         await self._supervised(self._run(reader))
 
-    async def process(self, reader: RowReader) -> list[tuple[InputRow, int]]:
-        """Run exactly the given rows, and return them with their positions in the batch."""
+    async def process(self, reader: RowReader, slots: asyncio.Semaphore) -> list[tuple[InputRow, int]]:
+        """Run exactly the given rows, each in one of `slots`, and return them with their positions in the batch."""
         rows: list[tuple[InputRow, int]] = []
 
         async def items() -> AsyncIterator[_Work]:
@@ -101,7 +101,7 @@ class Driver:
                 if entry.status not in FINISHED and row.content == entry.content and row.task is not None:
                     yield _Work(entry, row.task)
 
-        await self._supervised(self._drain(items()))
+        await self._supervised(self._drain(items(), slots))
         return rows
 
     async def _run(self, reader: RowReader | None) -> None:
@@ -192,14 +192,15 @@ class Driver:
         remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
         return not entry.log_index and not entry.generation and time.time() - entry.started_at < remembered_s
 
-    async def _drain(self, items: AsyncIterator[_Work]) -> None:
+    async def _drain(self, items: AsyncIterator[_Work], slots: asyncio.Semaphore | None = None) -> None:
         async def positions() -> AsyncIterator[str]:
             async for work in items:
                 if work.entry.position not in self._rows:
                     self._rows[work.entry.position] = work
                     yield str(work.entry.position)
 
-        window = Window(self._follow, self._undecided, self._head.settings.max_concurrency)
+        follow = self._follow if slots is None else partial(self._follow_in_slot, slots)
+        window = Window(follow, self._undecided, self._head.settings.max_concurrency)
         async with contextlib.aclosing(window.results(positions())) as results:
             async for result in results:
                 if result.error is not None:  # the errors of rows are in the table, so this one concerns the batch
@@ -258,6 +259,19 @@ class Driver:
             await asyncio.gather(*(self._follow(str(work.entry.position), _stop_following) for work in works))
 
     # --- following a row -----------------------------------------------------------------------------------------------------
+
+    async def _follow_in_slot(self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting) -> RunResult:
+        """Follow a row in a slot that other drivers share. A row that waits for a human gives it up."""
+
+        def note(wait: RunWait) -> None:
+            if wait.stop is not None:
+                slot.close()
+            on_waiting(wait)
+
+        await slots.acquire()
+        with contextlib.ExitStack() as slot:
+            slot.callback(slots.release)
+            return await self._follow(position, note)
 
     async def _follow(self, position: Task | str, on_waiting: OnWaiting) -> RunResult:
         work = self._rows[int(str(position))]

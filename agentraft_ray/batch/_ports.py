@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.state import RunState
@@ -17,7 +17,7 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 
-__all__ = ["ClientPort", "ConnectionPort", "CoordinatorPort"]
+__all__ = ["ClientPort", "ConnectionPort", "CoordinatorPort", "DatasetPort"]
 
 T = TypeVar("T")
 
@@ -66,6 +66,15 @@ class ConnectionPort(Protocol):
     async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
     async def changed(self, run_id: str) -> None: ...
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool) -> T: ...
+
+
+@runtime_checkable
+class DatasetPort(Protocol):
+    """A connection to a cluster, which other processes can join too."""
+
+    def map_dataset(
+        self, dataset: object, name: str, settings: Mapping[str, Any], keep_columns: Sequence[str], actors: int, max_concurrency: int
+    ) -> Any: ...
 
 
 class CoordinatorPort(Protocol):

@@ -14,3 +14,9 @@ from agentraft_ray.cluster._settings import settings_of
 )
 def test_default_workers_fit_the_free_cpus(free_cpus: list[float], worker_cpus: float, expected: int) -> None:
     assert default_workers(settings_of(worker_cpus=worker_cpus), free_cpus) == expected
+
+
+@pytest.mark.parametrize("cpus", [2, 3, 4, 16])
+def test_defaults_leave_a_whole_cpu_for_ray_data(cpus: int) -> None:
+    settings = settings_of()
+    assert cpus - default_workers(settings, [cpus]) * settings.worker_cpus - settings.verifier_cpus >= 1

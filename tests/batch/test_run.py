@@ -296,6 +296,32 @@ async def test_process_returns_one_result_for_each_row() -> None:
     assert set(shop.calls.values()) == {1}
 
 
+async def test_concurrent_blocks_share_max_concurrency() -> None:
+    running: set[str] = set()
+    most = 0
+
+    async def work(ctx: Any) -> str:
+        nonlocal most
+        running.add(ctx.run_id)
+        most = max(most, len(running))
+        await until(lambda: most >= 3)
+        await asyncio.sleep(0.01)
+        running.remove(ctx.run_id)
+        return "done"
+
+    async with coordinator_of(Step("work", work, needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, None, max_concurrency=3)
+        tables = await asyncio.gather(*(batch.process(tickets(12)[start::3]) for start in range(3)))
+    assert [table["status"].to_pylist() for table in tables] == [["waiting"] * 4] * 3
+    assert most == 3
+
+
+async def test_map_dataset_requires_a_cluster() -> None:
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        with pytest.raises(InvalidConfig, match="requires a cluster"):
+            await batch_of(coordinator, None).map_dataset(None)
+
+
 async def test_blocking_methods_work_inside_an_event_loop(tmp_path: Path) -> None:
     coordinator = coordinator_of(*Shop().steps(), store=tmp_path, limits=Limits(lease_ttl_s=5))
     batch = coordinator.batch(iter(tickets(3)), name="tickets", id_column="id", goal="Answer")

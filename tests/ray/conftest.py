@@ -60,6 +60,14 @@ def nodes_with_metrics() -> Iterator[Any]:
         yield found
 
 
+@pytest.fixture(scope="module")
+def two_cpus() -> Iterator[Any]:
+    """A small Ray for one file, instead of `nodes`. Its workers have Ray Data imported."""
+    _open.close()
+    with running_ray(lean_ray(preload=("pandas", "ray.data", "agentraft_ray.cluster._ray_data")), num_cpus=2) as found:
+        yield found
+
+
 @contextmanager
 def running_ray(variables: dict[str, str], **resources: int) -> Iterator[Any]:
     place = tempfile.mkdtemp(prefix="ar", dir="/tmp")  # short: unix sockets live below it

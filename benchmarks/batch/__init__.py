@@ -1,0 +1,1 @@
+"""The memory, throughput and repeated calls of a batch, beside plain Ray Data."""

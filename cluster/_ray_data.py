@@ -1,0 +1,104 @@
+"""The Ray Data stage behind `Batch.map_dataset`. See docs/decisions/0058-a-ray-data-stage.md.
+
+Its actors join the cluster as clients, and pass each block to `Batch.process`. Steps still run on
+the cluster's workers. This module imports Ray Data, so it is imported on first use.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import ray
+import ray.data
+
+from agentraft_ray.batch import AsyncBatch, Batch
+from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.errors import InvalidConfig, StoreUnavailable
+
+__all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]
+
+_log = logging.getLogger("agentraft_ray")
+
+BLOCKS_PER_ACTOR = 4  # in progress, so that a slow row does not leave the actor idle
+_BLOCK_FACTOR = 4  # a block has this many times as many rows as may be in progress
+_MIN_BLOCK_ROWS = 256
+_RETRY_S = 1.0
+
+
+@dataclass(frozen=True)
+class DatasetStage:
+    """The settings of one stage.
+
+    Attributes:
+        name: The name of the batch.
+        settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
+        keep_columns: The input columns to append to the results.
+    """
+
+    name: str
+    settings: Mapping[str, Any]
+    keep_columns: Sequence[str]
+
+    def apply(self, dataset: object, join: Callable[[], Coordinator], actors: int, max_concurrency: int) -> ray.data.Dataset:
+        """Return the lazy dataset of results. Each actor calls `join` for its coordinator."""
+        if not isinstance(dataset, ray.data.Dataset):
+            raise InvalidConfig(
+                f"dataset must be a Ray Dataset, got {type(dataset).__name__}. Pass other inputs to batch() and call run()."
+            )
+        if ray.available_resources().get("CPU", 0.0) < 1:
+            _log.warning("Ray Data will wait until a whole CPU is free to read and write. Add a node, or lower the setting worker_cpus.")
+        # Ray stores the arguments of an actor in its own server, and a pickled pipeline may contain keys.
+        return in_blocks(dataset, max_concurrency).map_batches(
+            RunPipeline,
+            fn_constructor_args=(self, [ray.put(join)]),
+            batch_size=None,
+            batch_format="pyarrow",
+            zero_copy_batch=True,
+            compute=ray.data.ActorPoolStrategy(
+                size=actors, max_concurrent_calls_per_actor=BLOCKS_PER_ACTOR, enable_true_multi_threading=True
+            ),
+            num_cpus=0,
+        )
+
+
+def in_blocks(dataset: ray.data.Dataset, max_concurrency: int) -> ray.data.Dataset:
+    """Split a dataset into small blocks. Otherwise one actor may get all rows, and return none until its end."""
+    return dataset.repartition(target_num_rows_per_block=max(_MIN_BLOCK_ROWS, _BLOCK_FACTOR * max_concurrency))
+
+
+class RunPipeline:
+    """The actor of a stage. Ray Data shows this name, and calls it from several threads."""
+
+    def __init__(self, stage: DatasetStage, join: Sequence[Any]) -> None:
+        coordinator: Coordinator = ray.get(join[0])()
+        self._batch = Batch(
+            AsyncBatch(coordinator.client, stage.name, coordinator=coordinator, settings=stage.settings), coordinator.connection
+        )
+        self._keep_columns = stage.keep_columns
+        self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
+
+    def __call__(self, block: Any) -> Any:
+        """Return the results for a `pyarrow.Table` of rows."""
+        if missing := [name for name in self._keep_columns if name not in block.column_names]:
+            raise InvalidConfig(f"keep_columns must be columns of the dataset ({', '.join(block.column_names)}), got {missing}.")
+        results = self._process(block)
+        for name in self._keep_columns:
+            results = results.append_column(block.field(name), block.column(name))
+        return results
+
+    def _process(self, block: Any) -> Any:
+        """Wait out an outage of the store, because one exception would end the whole job."""
+        deadline = None
+        while True:
+            try:
+                return self._batch.process(block)
+            except StoreUnavailable as error:
+                deadline = deadline or time.monotonic() + self._outage_timeout_s
+                if time.monotonic() >= deadline:
+                    raise
+                _log.warning("Batch %s is waiting for its store: %s", self._batch.name, error)
+                time.sleep(_RETRY_S)

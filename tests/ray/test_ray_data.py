@@ -1,0 +1,96 @@
+"""A batch as one stage of a Ray Data job, with default settings on two CPUs."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+import signal
+import uuid
+from collections.abc import Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+import ray.data
+
+from agentraft_ray import Pipeline, Step, StepContext, wrap
+from agentraft_ray.batch import Batch
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import InvalidConfig
+from tests.ray.pipelines import executions, note
+
+pytestmark = [pytest.mark.ray, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray.data")]  # about its own defaults
+
+SENT = dt.datetime(2026, 11, 3, 9, 30, tzinfo=dt.UTC)
+
+
+@dataclass
+class Reply:
+    text: str
+    refund: float | None
+
+
+async def reply(ctx: StepContext) -> Reply:
+    note(ctx)
+    row = ctx.task.inputs
+    assert (row["tags"], row["sent"], row["total"]) == (["late"], SENT, Decimal("1.25"))
+    if row["id"] == 150:
+        kill_stage(Path(row["tally"]))
+    return Reply("We have replied.", 1.25 if row["id"] > 280 else None)
+
+
+def kill_stage(tally: Path) -> None:
+    """Kill the actor of the stage in this Ray."""
+    for actor in ray._private.state.actors().values():
+        if "RunPipeline" in actor["ActorClassName"] and actor["State"] == "ALIVE":
+            os.kill(actor["Pid"], signal.SIGKILL)
+            tally.with_name("killed").touch()
+
+
+PIPELINE = Pipeline([Step("reply", reply)], "tickets")
+
+
+@pytest.fixture(scope="module")
+def cluster(two_cpus: Any, module_directory: Path) -> Iterator[Cluster]:
+    with Cluster.launch(directory=module_directory) as launched:
+        yield launched
+
+
+def batch_on(cluster: Cluster, rows: Any = None, **options: Any) -> Batch:
+    coordinator = wrap("tests.ray.test_ray_data:PIPELINE", cluster=cluster, **options)
+    return coordinator.batch(rows, name=uuid.uuid4().hex, id_column="id", goal="Answer", max_concurrency=20)
+
+
+def test_every_row_runs_once_although_ray_repeats_its_task(cluster: Cluster, tmp_path: Path) -> None:
+    tally, ids = tmp_path / "tally", [None, *range(300)]
+    cells = {"tags": ["late"], "sent": SENT, "total": Decimal("1.25"), "tally": str(tally)}
+    pq.write_table(pa.Table.from_pylist([{"id": row, **cells} for row in ids]), tmp_path / "in.parquet")
+    batch = batch_on(cluster)
+    results = batch.map_dataset(ray.data.read_parquet(str(tmp_path / "in.parquet"), override_num_blocks=1), keep_columns=["total"])
+    results.write_parquet(str(tmp_path / "out"))
+
+    assert (tmp_path / "killed").exists()
+    table = pq.read_table(tmp_path / "out")
+    assert sorted(table["id"].to_pylist(), key=str) == sorted((None if row is None else str(row) for row in ids), key=str)
+    assert [row["cause"] for row in table.to_pylist() if row["status"] != "succeeded"] == ["MissingId"]
+    assert set(table["total"].to_pylist()) == {Decimal("1.25")}
+    for file in (tmp_path / "out").iterdir():  # also the one without a refund or a cause
+        assert pq.read_schema(file).remove(len(batch.schema())) == batch.schema()
+    assert len(executions(tally)) == 300
+    assert (batch.status().succeeded, batch.status().total) == (300, 301)
+
+
+def test_invalid_arguments_are_rejected(cluster: Cluster) -> None:
+    for batch, options, message in [
+        (batch_on(cluster), {}, "must be a Ray Dataset"),
+        (batch_on(cluster), {"actors": 0}, "actors must be"),
+        (batch_on(cluster), {"keep_columns": ["status"]}, "keep_columns must be"),
+        (batch_on(cluster, [{"id": 1}]), {}, "without rows"),
+        (batch_on(cluster, on_event=print), {}, "on_event must be"),
+    ]:
+        with pytest.raises(InvalidConfig, match=message):
+            batch.map_dataset([], **options)
