@@ -142,7 +142,7 @@ class RunningStep:
         labelled = running_step.set(ctx)
         self._interceptor = current_interceptor.get()
         limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
-        limited = None if limits is None else current_limits.set(replace(limits, wait=self._wait_for_permit))
+        limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         try:
             if self._interceptor is not None and (substitute := self._interceptor.output(ctx)) is not None:
                 return StepReturned(self.call, substitute, self.bill())
@@ -168,8 +168,7 @@ class RunningStep:
         finally:
             self._close()
             running_step.reset(labelled)
-            if limited is not None:
-                current_limits.reset(limited)
+            current_limits.reset(limited)
         if self._journal is not None:
             await self._journal.execution.flush()
         return event
