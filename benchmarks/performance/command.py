@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 
+import msgspec
+
 from agentraft_ray.extras import require_extra
 from benchmarks import environments
 from benchmarks.by_turns import Checkout, Probe, interleaved
@@ -78,6 +80,7 @@ def _probes(options: argparse.Namespace) -> Iterator[dict[str, Probe]]:
 
 def report(request: Request, samples: Mapping[str, Sequence[Sample]]) -> str:
     """Return the table of one load, with a row for each system."""
+    samples = {name: _with_median_idle(own) for name, own in samples.items()}
     first, rows = next(iter(samples.values())), []
     for name, own in samples.items():
         ratios = [one.cpu_ms() / reference.cpu_ms() for one, reference in zip(own, first, strict=True)]
@@ -94,6 +97,12 @@ def report(request: Request, samples: Mapping[str, Sequence[Sample]]) -> str:
         )
     title = heading(f"{request.load}: {LOADS[request.load].summary}, concurrency {request.concurrency:,}")
     return f"{title}\n{table(('', 'steps/s', 'CPU', 'net CPU', 'coordinator', 'ratio', 'range'), rows)}"
+
+
+def _with_median_idle(samples: Sequence[Sample]) -> list[Sample]:
+    """Replace each idle rate with the median, because a single one can include leftover work."""
+    idle_cores = {role: median(one.idle_cores[role] for one in samples) for role in samples[0].idle_cores}
+    return [msgspec.structs.replace(one, idle_cores=idle_cores) for one in samples]
 
 
 def _parser() -> argparse.ArgumentParser:

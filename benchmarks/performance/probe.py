@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import importlib
-import os
 import secrets
 import sys
 import time
+from collections.abc import Awaitable
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 from pydantic_core import to_jsonable_python
@@ -19,6 +20,8 @@ from benchmarks.performance.systems import SYSTEMS, System
 from benchmarks.processes import CpuMeter
 
 __all__ = ["Request", "Sample", "measure"]
+
+T = TypeVar("T")
 
 
 class Request(msgspec.Struct, frozen=True):
@@ -57,26 +60,34 @@ async def measure(system: System, request: Request) -> Sample:
     Raises:
         RuntimeError: A run returned a wrong output.
     """
-    meter = CpuMeter({"program": [os.getpid()], **system.roles}, rest="other")
-    before, started = meter.read(), time.perf_counter()
-    await asyncio.sleep(request.seconds)
-    idle_until, idle_s = meter.read(), time.perf_counter() - started
-    started, runs = time.perf_counter(), 0
+    meter, runs = CpuMeter(system.roles, rest="other"), 0
 
-    async def keep_running() -> tuple[str, object]:
+    async def keep_running(deadline: float) -> tuple[str, object]:
         nonlocal runs
         while True:
             run_id = f"run-{secrets.token_hex(6)}"
             output = await system.run(request.load, run_id)
             runs += 1
-            if time.perf_counter() - started >= request.seconds:
+            if time.perf_counter() >= deadline:
                 return run_id, output
 
-    (run_id, output), *_ = await asyncio.gather(*(keep_running() for _ in range(request.concurrency)))
-    seconds, used = time.perf_counter() - started, meter.used(idle_until, meter.read())
+    async def load() -> tuple[str, object]:
+        deadline = time.perf_counter() + request.seconds
+        return (await asyncio.gather(*(keep_running(deadline) for _ in range(request.concurrency))))[0]
+
+    _, idle_s, idle_cpu_s = await _metered(meter, asyncio.sleep(request.seconds))
+    (run_id, output), seconds, cpu_s = await _metered(meter, load())
     if to_jsonable_python(output) != to_jsonable_python(LOADS[request.load].output(run_id, STEPS - 1)):
         raise RuntimeError(f"Run {run_id} must return the output of its last step, got {output!r:.200}.")
-    return Sample(runs * STEPS, seconds, used, {role: cpu_s / idle_s for role, cpu_s in meter.used(before, idle_until).items()})
+    return Sample(runs * STEPS, seconds, cpu_s, {role: used / idle_s for role, used in idle_cpu_s.items()})
+
+
+async def _metered(meter: CpuMeter, work: Awaitable[T]) -> tuple[T, float, dict[str, float]]:
+    """Return the result of `work`, its wall time and the CPU seconds by role, without the meter's own cost."""
+    before, started, program_before = meter.read(), time.perf_counter(), time.process_time()
+    result = await work
+    program_s, seconds = time.process_time() - program_before, time.perf_counter() - started
+    return result, seconds, meter.used(before, meter.read()) | {"program": program_s}
 
 
 async def _serve(name: str, directory: Path) -> None:
