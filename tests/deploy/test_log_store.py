@@ -21,7 +21,8 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
-from agentraft_ray.testing.store_conformance import StoreConformance
+from agentraft_ray.testing.store_conformance import StoreConformance, admitted
+from tests.store.servers import binaries, running
 
 pytestmark = pytest.mark.server
 
@@ -146,3 +147,20 @@ class TestOurUserMayDoAllThatTheStoreNeeds(StoreConformance):
     async def foreign_keys(self, store: RunStore) -> list[str]:
         with redis.Redis.from_url(self.admin) as client:
             return [key.decode() for key in client.scan_iter() if not key.startswith(b"agentraft:")]
+
+
+async def test_server_restarts_after_a_torn_write() -> None:
+    config = manifest("log-store.yaml", "ConfigMap", "agentraft-log")["data"]["valkey.conf"]
+    settings = dict(line.split(maxsplit=1) for line in config.splitlines() if line.startswith(("aof-", "append")))
+    with running(binaries()["bundled"], **settings) as log_server:
+        store = RedisCheckpointStore(log_server.url)
+        pen = await admitted(store)
+        await pen.write(b"acknowledged")
+        await pen.write(b"torn")
+        log_server.kill()
+        aof = next(log_server.directory.glob("appendonlydir/*.incr.aof"))
+        aof.write_bytes(aof.read_bytes().rpartition(b"HSET")[0])  # between the two commands of the last append
+        log_server.start()
+        assert (await store.read(pen.run_id))[2:] == [b"acknowledged"]
+        assert (await store.meta(pen.run_id)).index == 3
+        await store.close()

@@ -14,7 +14,7 @@ data:
     appendonly yes
     appendfsync always
     no-appendfsync-on-rewrite no
-    aof-load-truncated no
+    aof-load-truncated yes
     save ""
     maxmemory-policy noeviction
     maxmemory 3gb
