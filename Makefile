@@ -20,7 +20,7 @@ SOURCES := agentraft_ray examples benchmarks
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help run test drills quick lint format types bench peers-env peers chaos hosts training vllm-env test-vllm test-servers test-agents conformance sim docs constraints clean
+.PHONY: help run test drills quick lint format types bench peers-env peers chaos failovers hosts training vllm-env test-vllm test-servers test-agents conformance sim docs constraints clean
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(firstword $(MAKEFILE_LIST)) | sed -E 's/^([a-z-]+):[^#]*## /\1\t/' | while IFS="$$(printf '\t')" read -r name text; do printf '  make %-12s %s\n' "$$name" "$$text"; done
@@ -82,6 +82,9 @@ peers: peers-env ## compare a step with LangGraph, DBOS, Restate and Temporal; n
 
 chaos: $(READY) ## kill, stop and stall a live local cluster (ARGS="--quick" for 3 minutes, an hour without)
 	@$(BIN)/python -m benchmarks chaos $(ARGS)
+
+failovers: $(READY) ## check that 20 planned Sentinel failovers under load lose no run (10 minutes; ARGS="--replicas 1 ...")
+	@$(BIN)/python -m tests.store.failovers $(ARGS)
 
 hosts: $(READY) ## cut off, stop and lose hosts of a cluster over several network namespaces; needs root (10 minutes)
 	@$(BIN)/python -m tests.hosts.campaign $(ARGS)

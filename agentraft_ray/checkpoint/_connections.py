@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import re
 import time
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -14,6 +16,7 @@ from typing import Any, Protocol
 
 from hiredis import pack_command
 from redis.asyncio.cluster import RedisCluster
+from redis.asyncio.sentinel import SentinelConnectionPool
 from redis.exceptions import (
     AskError,
     AuthenticationError,
@@ -32,7 +35,7 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as ConnectionLost
 from redis.exceptions import TimeoutError as TimedOut
 
-from agentraft_ray.checkpoint._redis_durability import Barrier
+from agentraft_ray.checkpoint._redis_durability import Barrier, promotable_replicas
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, ForeignKey, StoreError, StoreFull, StoreUnavailable
 
 __all__ = [
@@ -50,6 +53,7 @@ __all__ = [
 
 _FIRST_PAUSE_S = 0.02
 _LONGEST_PAUSE_S = 1.0
+_SENTINEL_CHECK_S = 1.0  # how long a writer relies on what Sentinel has reported
 _SILENCE_S = 2.0  # a longer wait is logged
 _quiet_until: dict[str, float] = {}  # by the URL of a store: until when nothing more is said of it, in `time.monotonic()` seconds
 _log = logging.getLogger("agentraft_ray")
@@ -189,18 +193,20 @@ class WriteConnection:
 
     connection: Any
     barrier: Barrier | None = None
+    expires_at: float = math.inf  # of the barrier, in `time.monotonic()` seconds
 
 
 class ServerConnections:
     """A client and the pinned connections of its servers; nothing is connected before the first use."""
 
-    def __init__(self, client: Any, verify: Callable[[Any, Any], Awaitable[Barrier]], revive: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, client: Any, verify: Callable[[Any, Any, int], Awaitable[Barrier]], revive: Callable[[], Awaitable[None]]) -> None:
         self._verify = verify
         self._revive = revive
         self._pinned: dict[str, WriteConnection] = {}
-        self._one_at_a_time = asyncio.Lock()
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by server, like `_pinned`
         self.client = client
         self.is_cluster = isinstance(client, RedisCluster)  # keys of different slots may live on different servers
+        self._has_sentinel = isinstance(getattr(client, "connection_pool", None), SentinelConnectionPool)
 
     def slot(self, key: str) -> int:
         """The slot of `key` on a Redis Cluster; 0 elsewhere, where one script may take all keys."""
@@ -212,27 +218,39 @@ class ServerConnections:
         return str(nodes[0].name) if nodes else ""
 
     async def exchange(self, key: str, command: bytes, wait_ms: int = 0, mark: str = "") -> Reply:
-        """Send a packed command to the server that has `key`; its reply, or the ResponseError that it was refused with.
+        """Send one packed command and return its reply. See `pipeline`."""
+        return (await self.pipeline(key, [command], wait_ms, mark))[0]
 
-        With `wait_ms` it comes back when the write is as durable as was promised. A repeated command may find everything written
-        over a connection that is gone, so that there is nothing to wait for: then `mark` is a key to write behind it.
-        Raises RedisError or OSError when the connection failed or durability was not reached: the outcome is unknown.
+    async def pipeline(self, key: str, commands: Sequence[bytes], wait_ms: int = 0, mark: str = "") -> list[Reply]:
+        """Send packed commands to the server that has `key`, in one round trip, and return their replies.
+
+        With `wait_ms`, return only when the writes are as durable as promised. A repeated command may
+        find that a lost connection has written everything, which leaves nothing to wait for. `mark` is
+        a key to write after the commands in that case.
+
+        Raises:
+            RedisError, OSError: The connection failed or durability was not reached. The outcome is unknown.
         """
         try:
-            async with self._one_at_a_time:
-                connection, barrier = await self._pin(key)
+            node = None
+            if self.is_cluster:
+                await self.client.initialize()
+                node = self.client.get_node_from_key(key)
+            async with self._locks[node.name if node else ""]:
+                connection, barrier = await self._pin(node)
                 if not wait_ms or not barrier.command:
-                    return (await self._send(connection, [command]))[0]
+                    return await self._send(connection, commands)
                 marks = [pack("SET", mark, "1", "PX", 1000)] if mark else []
-                replies = await self._send(connection, [command, *marks, pack(*barrier.words(wait_ms))])
+                replies = await self._send(connection, [*commands, *marks, pack(*barrier.words(wait_ms))])
         except RuntimeError as error:
             raise as_lost(error) from None
-        for reply in replies[1:]:
+        replies, waits = replies[: len(commands)], replies[len(commands) :]
+        for reply in waits:
             if isinstance(reply, Exception):
                 raise reply
-        if not isinstance(replies[0], Exception) and not barrier.kept(replies[-1]):
-            raise NotDurableYet(f"{barrier.command} answered {replies[-1]}")
-        return replies[0]
+        if not barrier.kept(waits[-1]) and not all(isinstance(reply, Exception) for reply in replies):
+            raise NotDurableYet(f"{barrier.command} answered {waits[-1]}, and {barrier.replicas} replicas are required")
+        return replies
 
     async def _send(self, connection: Any, commands: Sequence[bytes]) -> list[Reply]:
         # One deadline for all of it. With its own, the client sends from another task, after all that the last answers have woken.
@@ -240,7 +258,7 @@ class ServerConnections:
         replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout_s):
-                await connection.send_packed_command(commands, check_health=False)
+                await connection.send_packed_command(b"".join(commands), check_health=False)
                 for _ in commands:
                     try:
                         replies.append(await connection.read_response())
@@ -252,11 +270,7 @@ class ServerConnections:
             connection.socket_timeout = timeout_s
         return replies
 
-    async def _pin(self, key: str) -> tuple[Any, Barrier]:
-        node = None
-        if self.is_cluster:
-            await self.client.initialize()
-            node = self.client.get_node_from_key(key)
+    async def _pin(self, node: Any) -> tuple[Any, Barrier]:
         name = node.name if node else ""
         pinned = self._pinned.get(name)
         if pinned is None:
@@ -265,8 +279,12 @@ class ServerConnections:
         if not pinned.connection.is_connected:
             pinned.barrier = None
             await pinned.connection.connect()
-        if pinned.barrier is None:
-            pinned.barrier = await self._verify(self.client, node)
+        if pinned.barrier is None or time.monotonic() >= pinned.expires_at:
+            pinned.barrier, replicas = None, 0
+            if self._has_sentinel:
+                pinned.expires_at = time.monotonic() + _SENTINEL_CHECK_S
+                replicas = await promotable_replicas(self.client, pinned.connection)
+            pinned.barrier = await self._verify(self.client, node, replicas)
         return pinned.connection, pinned.barrier
 
     async def repair(self, repair: Repair, scripts: Sequence[str] = ()) -> None:
@@ -293,7 +311,7 @@ class ServerConnections:
             await self.client.nodes_manager.initialize()  # which also renews every connection before its next user
             return
         idle = list(self.client.connection_pool._available_connections)  # its own `disconnect` lets others take them meanwhile
-        if not self._one_at_a_time.locked():
+        if not self._locks[""].locked():
             idle += [pinned.connection for pinned in self._pinned.values()]
         for connection in idle:
             await connection.disconnect(nowait=True)  # which does not yield to other tasks

@@ -1,5 +1,7 @@
 """Group commit: everything that is ready goes to the server in one script execution, hence one fsync.
 
+A script on a Redis Cluster is limited to one slot, so each primary gets a pipeline of scripts.
+
 A lone write goes at once; batches form only while the previous one is in flight. A batch of unknown outcome is sent again byte for byte
 until the outcome is known or the retries end. No caller's cancellation touches the batch that carries its write.
 """
@@ -16,7 +18,7 @@ from dataclasses import dataclass
 from itertools import accumulate, chain
 from typing import NamedTuple
 
-from redis.exceptions import RedisError
+from redis.exceptions import RedisError, ResponseError
 
 from agentraft_ray.checkpoint._connections import Repair, Reply, ServerConnections, StoreRetries, pack, repair_for, store_error
 from agentraft_ray.checkpoint._scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
@@ -36,7 +38,7 @@ _MOVES_MAX = 256  # finished runs that wait for their move in the index
 
 @dataclass(slots=True)
 class CommitTally:
-    """What the writers of one store have sent so far. `round_trips` counts scripts that were sent to the server, repeated ones too;
+    """What the writers of one store have sent so far. `round_trips` counts requests to a server, repeated ones too;
     `server_s` is the time from sending one to its answer, including the wait for the promised durability."""
 
     batches: int = 0
@@ -307,38 +309,42 @@ class GroupCommit:
         return [SlotBatch([BatchPart(*item) for item in parts.items()], self._settings, self._keys) for parts in by_slot.values()]
 
     async def _attempt(self, slot_batches: Sequence[SlotBatch], again: bool) -> None:
-        """Send every batch once, but no more to a server that did not answer; raises a temporary error after the others were answered: a
-        refusal first, because it can be repaired at once."""
-        lost: dict[str, Exception] = {}
-        passing: Exception | None = None
+        """Send one pipeline to each server, concurrently.
+
+        Raises a temporary error after all servers have answered or failed. An error reply takes
+        precedence over a lost connection, because it can be repaired immediately.
+        """
+        by_server: dict[str, list[SlotBatch]] = {}
         for slot_batch in slot_batches:
-            server = self._connections.server(slot_batch.anchor)
-            if server in lost:
-                continue
-            try:
-                reply = await self._exchange(slot_batch, again)
-            except (RedisError, OSError, AgentRaftError) as error:
-                lost[server] = error
-                continue
+            by_server.setdefault(self._connections.server(slot_batch.anchor), []).append(slot_batch)
+        sends = [self._send(share, again) for share in by_server.values()]
+        outcomes = [await sends[0]] if len(sends) == 1 else await asyncio.gather(*sends)
+        if errors := [error for error in outcomes if error is not None]:
+            raise next((error for error in errors if isinstance(error, ResponseError)), errors[0])
+
+    async def _send(self, slot_batches: Sequence[SlotBatch], again: bool) -> Exception | None:
+        """Send the batches of one server and settle them. Return the error if any must be sent again."""
+        first, commands = slot_batches[0], [slot_batch.command for slot_batch in slot_batches]
+        sent_at, tally = time.monotonic(), self._tally
+        try:
+            replies = await self._connections.pipeline(first.anchor, commands, self._wait_ms, first.mark if again else "")
+        except (RedisError, OSError, AgentRaftError) as error:
+            return error
+        finally:
+            tally.round_trips += 1
+            tally.items += 0 if again else sum(slot_batch.size for slot_batch in slot_batches)
+            tally.sent_bytes += sum(map(len, commands))
+            tally.server_s += time.monotonic() - sent_at
+        temporary = None
+        for slot_batch, reply in zip(slot_batches, replies, strict=True):
             slot_batch.answered = not isinstance(reply, Exception) or repair_for(reply) is Repair.NONE
             if not isinstance(reply, Exception):
                 slot_batch.settle(reply)
             elif slot_batch.answered:
                 slot_batch.fail(store_error(reply, self._url, 0.0))
             else:
-                passing = reply
-        if passing is not None or lost:
-            raise passing or next(iter(lost.values()))
-
-    async def _exchange(self, slot_batch: SlotBatch, again: bool) -> Reply:
-        sent_at, tally = time.monotonic(), self._tally
-        try:
-            return await self._connections.exchange(slot_batch.anchor, slot_batch.command, self._wait_ms, slot_batch.mark if again else "")
-        finally:
-            tally.round_trips += 1
-            tally.items += 0 if again else slot_batch.size
-            tally.sent_bytes += len(slot_batch.command)
-            tally.server_s += time.monotonic() - sent_at
+                temporary = reply
+        return temporary
 
     async def _send_moves(self) -> None:
         async with self._moving:

@@ -12,15 +12,16 @@ import redis.asyncio
 from agentraft_ray.checkpoint._redis_client import AsyncClient
 from agentraft_ray.errors import DurabilityUnverified, InvalidConfig
 
-__all__ = ["Barrier", "Durability", "parse_durability", "verify_durability"]
+__all__ = ["Barrier", "Durability", "parse_durability", "promotable_replicas", "verify_durability"]
 
 _REPLICATED = re.compile(r"replicated\(\s*([1-9]\d{0,2})\s*\)")
+_MAX_REPLICA_LAG_S = 3  # a working replica acknowledges every second
 
 
 @dataclass(frozen=True, slots=True)
 class Durability:
     """``fsync``: on disk before an append returns. ``replicated(n)``: also in the memory of n replicas. ``memory``: no promise.
-    ``trust-server``: nothing is checked, you know the server."""
+    ``trust-server``: the server's settings are not checked."""
 
     level: Literal["fsync", "replicated", "memory", "trust-server"]
     replicas: int = 0
@@ -67,11 +68,14 @@ def parse_durability(text: str) -> Durability:
     raise InvalidConfig(f"durability={text!r} is not one of: fsync, replicated(n), memory, trust-server")
 
 
-async def verify_durability(client: AsyncClient, wanted: str | Durability, *, can_wait: bool = False, node: Any = None) -> Barrier:
+async def verify_durability(
+    client: AsyncClient, wanted: str | Durability, *, can_wait: bool = False, node: Any = None, replicas: int = 0
+) -> Barrier:
     """Check that the server keeps `wanted`; what to send after each write. On a cluster `node` is asked, or else every primary.
 
     For ``fsync`` that is AOF with ``appendfsync always``. A server that fsyncs later, or whose settings are hidden, passes only if it has
     WAITAOF and the caller `can_wait`, that is, sends the barrier. One that may evict keys passes only for ``trust-server``.
+    With ``fsync`` and ``replicated(n)``, the barrier waits for at least `replicas` replicas.
 
     Raises:
         DurabilityUnverified: the promise is not kept or cannot be checked.
@@ -79,18 +83,40 @@ async def verify_durability(client: AsyncClient, wanted: str | Durability, *, ca
         redis.RedisError: the server did not answer.
     """
     asked = parse_durability(wanted) if isinstance(wanted, str) else wanted
-    if asked.level == "trust-server":
-        return Barrier()
     barrier = Barrier()
     for one in [node] if node else await _primaries(client):
         server = _Server(client, one)
-        await _refuse_eviction(server, asked)
+        await _reject_kvrocks(server, asked)
+        if asked.level != "trust-server":
+            await _refuse_eviction(server, asked)
         if asked.level == "fsync":
             found = await _check_fsync(server, asked, can_wait=can_wait)
             barrier = found if found.command else barrier
         elif asked.level == "replicated":
             barrier = await _check_replicas(server, asked)
+    if replicas > barrier.replicas and asked.level in ("fsync", "replicated"):
+        return Barrier(barrier.command or "WAIT", replicas)
     return barrier
+
+
+async def promotable_replicas(client: Any, connection: Any) -> int:
+    """Return the number of replicas that Sentinel could promote in place of the server of `connection`.
+
+    Sentinel does not stop the old primary in a failover. A write that waits for all these replicas is
+    on the new primary, or is never acknowledged, because the promoted replica no longer confirms it.
+
+    Raises:
+        redis.ConnectionError: No sentinel answers, or the server is no longer the primary.
+    """
+    sentinel, service = client.connection_pool.sentinel_manager, client.connection_pool.service_name
+    primary = await sentinel.discover_master(service)  # also moves the sentinel that answered to the front
+    if primary != (connection.host, connection.port):
+        raise redis.ConnectionError(f"Sentinel has moved the primary to {primary[0]}:{primary[1]}")
+    known = sentinel.filter_slaves(await sentinel.sentinels[0].sentinel_slaves(service))
+    # Sentinel discovers a new replica only within ten seconds, and can then promote it immediately.
+    replication = await _Server(client, None).info("replication")
+    connected = [one for one in replication.values() if isinstance(one, dict) and one.get("lag", _MAX_REPLICA_LAG_S) < _MAX_REPLICA_LAG_S]
+    return max(len(known), len(connected))
 
 
 class _Server:
@@ -123,6 +149,17 @@ async def _primaries(client: AsyncClient) -> list[Any]:
         return [None]
     await client.initialize()
     return list(client.get_primaries())
+
+
+async def _reject_kvrocks(server: _Server, asked: Durability) -> None:
+    version = (await server.info("server")).get("kvrocks_version")
+    if version is not None:
+        raise DurabilityUnverified(
+            f"The store must be Redis or Valkey, got Kvrocks {version}. Kvrocks keeps a part of a script's writes after a crash, "
+            "which corrupts run logs. Use a Redis or Valkey server.",
+            wanted=str(asked),
+            found="Kvrocks",
+        )
 
 
 async def _refuse_eviction(server: _Server, asked: Durability) -> None:

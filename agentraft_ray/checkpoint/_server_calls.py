@@ -107,9 +107,9 @@ class ServerCalls:
         words |= {"blocking": blocking, "max_connections": max_connections}
         return connect(self._address.url, **words)
 
-    async def verify(self, client: Any, node: Any = None) -> Barrier:
+    async def verify(self, client: Any, node: Any = None, replicas: int = 0) -> Barrier:
         """See `verify_durability`."""
-        return await verify_durability(client, self._address.durability, can_wait=True, node=node)
+        return await verify_durability(client, self._address.durability, can_wait=True, node=node, replicas=replicas)
 
     async def revive(self) -> None:
         """Start or join the server if it is ours."""

@@ -294,26 +294,27 @@ class Writing:
         here = await self._here()
         if id(here) not in self._wired:
             self._wired.add(id(here))
-            here.connections.exchange = partial(self._exchange, here.connections.exchange)  # type: ignore[method-assign]
+            here.connections.pipeline = partial(self._pipeline, here.connections.pipeline)  # type: ignore[method-assign]
         return here
 
-    async def _exchange(self, exchange: Callable[..., Awaitable[Reply]], key: str, command: bytes, *words: Any) -> Reply:
+    async def _pipeline(self, pipeline: Callable[..., Awaitable[Reply]], key: str, commands: list[bytes], *words: Any) -> Reply:
+        [command] = commands  # a single server gets one script per batch
         if sha1(TRANSITION).encode() not in command:
-            return await exchange(key, command, *words)
+            return await pipeline(key, commands, *words)
         cluster, place = self._cluster, (SERVER, "append")
         cluster.calls[place] += 1
         await _frozen(self._incarnation)
         try:
             await cluster.faults.before(*place)
             await asyncio.sleep(0)  # who was killed by it sends nothing
-            reply = await exchange(key, command, *words)
+            [reply] = await pipeline(key, commands, *words)
             if isinstance(reply, list):
                 cluster.tally.note_commits(command, reply)
             await cluster.faults.after(*place)
         except PeerLost as lost:
             raise ConnectionLost(str(lost)) from None
         await _frozen(self._incarnation)
-        return reply
+        return [reply]
 
 
 async def _frozen(incarnation: _Incarnation | None) -> None:

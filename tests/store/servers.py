@@ -36,8 +36,9 @@ class TestServer:
 
     __test__ = False
 
-    def __init__(self, binary: Path, directory: Path, **settings: str) -> None:
+    def __init__(self, binary: Path, directory: Path, *arguments: str, **settings: str) -> None:
         self.binary = binary
+        self.arguments = arguments
         self.directory = directory
         self.socket = directory / "s"
         self.settings = {"appendonly": "yes", "appendfsync": "always", "save": "", **settings}
@@ -56,7 +57,9 @@ class TestServer:
         ours = ["--unixsocket", str(self.socket), "--dir", str(self.directory), "--daemonize", "no"]
         port = [] if "port" in self.settings else ["--port", "0"]
         identify(self.binary).repair(self.directory)
-        self.process = subprocess.Popen([self.binary, *ours, *port, *words], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(
+            [self.binary, *self.arguments, *ours, *port, *words], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
         deadline = time.monotonic() + _START_S
         while not self._answers():
             assert self.process.poll() is None, f"{self.binary} exited with {self.process.returncode}"
@@ -87,11 +90,11 @@ class TestServer:
 
 
 @contextlib.contextmanager
-def running(binary: Path, **settings: str) -> Iterator[TestServer]:
+def running(binary: Path, *arguments: str, **settings: str) -> Iterator[TestServer]:
     """A server with an empty data directory, gone afterwards."""
     # A short path: a socket's may have 107 bytes.
     with tempfile.TemporaryDirectory(prefix="ar-", dir="/tmp" if os.path.isdir("/tmp") else None) as directory:
-        server = TestServer(binary, Path(directory), **settings)
+        server = TestServer(binary, Path(directory), *arguments, **settings)
         try:
             yield server
         finally:

@@ -1,4 +1,4 @@
-"""What the store keeps on a Redis Cluster of several primaries while one of them is away."""
+"""The store on a Redis Cluster of several primaries: pipelines, moved slots and outages."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import pytest
 
 from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
 from agentraft_ray.checkpoint._connections import StoreRetries
+from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from agentraft_ray.testing.store_conformance import LogWriter, admitted, new_run_id
@@ -188,3 +190,47 @@ async def test_a_call_that_drops_connections_takes_none_from_another_one(primari
         await asyncio.sleep(0)
     await asyncio.gather(*users)
     await store.close()
+
+
+async def test_batch_takes_one_round_trip_per_primary(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=20.0)
+    pens = await asyncio.gather(*(admitted(store) for _ in range(64)))
+    before = store.tally.round_trips
+    answers = await store.append_many([pen.entry(pen.run_id.encode()) for pen in pens])
+    assert store.tally.round_trips - before == len(primaries)
+    assert [answer.kind for answer in answers] == [AnswerKind.APPENDED] * len(pens)
+    for pen in pens:
+        assert (await store.read(pen.run_id))[2:] == [pen.run_id.encode()]
+    await store.close()
+
+
+async def test_only_the_moved_slot_of_a_pipeline_is_sent_again(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=20.0, prefix="moved")
+    await store.open()
+    source, target = primaries[:2]
+    moved, stays = islice((one for one in iter(new_run_id, "") if server_of(store.keys.run(one).log, primaries) is source), 2)
+    with source.client() as client:
+        slot = client.execute_command("CLUSTER", "KEYSLOT", moved)
+    assign_slot(slot, target, primaries)
+    try:
+        answers = await store.admit_many([NewRun(run_id, b"digest", b"first", b"head") for run_id in (moved, stays)])
+        assert [answer.created for answer in answers] == [True, True]
+        assert store.tally.round_trips == 2
+        with target.client() as client:
+            assert client.lrange(store.keys.run(moved).log, 0, -1) == [b"first"]
+    finally:
+        assign_slot(slot, source, primaries)
+        await store.close()
+
+
+def assign_slot(slot: int, owner: TestServer, servers: list[TestServer]) -> None:
+    """Empty all servers and move a slot."""
+    for server in servers:
+        server.flush()
+    with owner.client() as client:
+        owner_id = client.execute_command("CLUSTER", "MYID")
+    for server in sorted(servers, key=lambda one: one is not owner):
+        with server.client() as client:
+            client.execute_command("CLUSTER", "SETSLOT", slot, "NODE", owner_id)
+    with owner.client() as client:
+        client.execute_command("CLUSTER", "BUMPEPOCH")

@@ -525,7 +525,7 @@ async def test_a_mistake_in_the_client_leaves_nobody_without_an_answer(
         raise AttributeError("no such thing")
 
     with monkeypatch.context() as patched:
-        patched.setattr((await store._calls.here()).connections, "exchange", fail)
+        patched.setattr((await store._calls.here()).connections, "pipeline", fail)
         first, later = await asyncio.wait_for(asyncio.gather(store.append_many(entries[:2]), store.append_many(entries[2:])), 5)
     assert [type(one) for one in (*first, *later)] == [StoreUnavailable] * 3
     assert len({id(one) for one in (*first, *later)}) == 3
