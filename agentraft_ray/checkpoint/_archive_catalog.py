@@ -80,6 +80,11 @@ if is_new and ARGV[6] == '1' then list_finished({{{{ARGV[4], next_score(), ARGV[
 return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}
 """
 
+# ARGV: the entry. If it has changed, the file was written after all.
+_ABANDON = f"""{_CHANGE}
+if redis.call('HGET', CATALOG, 'p:' .. NAME) == ARGV[4] then redis.call('HDEL', CATALOG, 'p:' .. NAME) end
+"""
+
 # ARGV: fields.
 _FORGET = f"""{_CHANGE}
 redis.call('HDEL', CATALOG, unpack(ARGV, 4))
@@ -88,13 +93,17 @@ if redis.call('HLEN', CATALOG) == 1 then redis.call('DEL', CATALOG) end
 
 
 class FileEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A file: its location, whether a setting named that, the finish times of its runs, and their number by outcome."""
+    """A file: its location, whether a setting named that, the finish times of its runs, and their number by outcome.
+
+    `is_written` is set before any tombstone points to the file.
+    """
 
     url: str
     is_named: bool
     oldest_us: int
     newest_us: int
     outcomes: dict[str, int]
+    is_written: bool = False
 
 
 @dataclass(slots=True)
@@ -151,7 +160,7 @@ class Catalog:
         return next((_decode_entry(entry).url for entry in entries if entry), None)
 
     async def announce(self, name: str, entry: FileEntry) -> None:
-        """Record a file before it is written, so that another archiver can complete it after a crash."""
+        """Record a pending file, so that another archiver can complete it after a crash."""
         await self._change(_ANNOUNCE, name, msgspec.msgpack.encode(entry))
 
     async def publish(self, name: str, entry: FileEntry, rows: Sequence[IndexRow], moved: Sequence[bool]) -> None:
@@ -164,9 +173,9 @@ class Catalog:
         count, entry = await self._change(_WITHDRAW, name, run_id, outcome, int(to_index))
         return bool(entry and count >= sum(_decode_entry(entry).outcomes.values()))
 
-    async def abandon(self, name: str) -> None:
-        """Forget that a file is pending."""
-        await self._change(_FORGET, name, f"p:{name}")
+    async def abandon(self, name: str, entry: FileEntry) -> None:
+        """Forget a pending file, unless its entry has changed."""
+        await self._change(_ABANDON, name, msgspec.msgpack.encode(entry))
 
     async def forget(self, file: CatalogFile) -> None:
         """Remove all fields of a file. Its entry goes first, so that no withdrawn row is listed again."""

@@ -17,6 +17,8 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+import msgspec
+
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._throttled_log import ThrottledWarning
 from agentraft_ray.archive._files import ArchiveFiles, FileIndex, IndexRow, encode_file, expiry_of, new_name
@@ -161,7 +163,9 @@ class Archiver:
 
     async def _is_movable(self, run_id: str, meta: RunMeta) -> bool:
         if meta.expired or meta.status != "finished":
-            (await self._calls.here()).writer.note("drop" if meta.expired else "reopen", run_id)
+            here = await self._calls.here()
+            if here.connections.is_cluster:  # elsewhere the index is exact, and the run has changed since it was read
+                here.writer.note("drop" if meta.expired else "reopen", run_id)
             return False
         if meta.size_bytes > MAX_RUN_BYTES:
             self._too_large.log("Run %s stays in the store, because the archive takes runs of at most %d MiB.", run_id, MAX_RUN_BYTES >> 20)
@@ -209,6 +213,8 @@ class Archiver:
 
     async def _complete(self, name: str, entry: FileEntry, rows: Sequence[IndexRow]) -> int:
         """Replace the logs of a written file by pointers, and publish the file. Return the number of runs that moved."""
+        entry = msgspec.structs.replace(entry, is_written=True)
+        await self._catalog.announce(name, entry)  # another archiver may have abandoned it
         expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
         pointers = (ArchivePointer(name, number, row.record_count, row.size_bytes) for number, row in enumerate(rows))
         items = [Op.ARCHIVE + frame((row.head, pointer.encode(), expires_ms)) for row, pointer in zip(rows, pointers, strict=True)]
@@ -228,7 +234,7 @@ class Archiver:
         if await runtime_threads.run(files.exists, file.name):
             await self._complete(file.name, file.entry, (await runtime_threads.run(files.index, file.name)).rows)
         elif is_own:  # a directory of another machine may have the file
-            await self._catalog.abandon(file.name)
+            await self._catalog.abandon(file.name, file.entry)
 
     async def _restore(self, strays: Sequence[_Candidate]) -> None:
         """Complete the restoration of runs whose retry was interrupted, so that the next file can take them."""

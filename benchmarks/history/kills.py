@@ -35,8 +35,11 @@ def _archive(url: str, location: Path, ready: Connection) -> None:
     async def work() -> None:
         store = RedisCheckpointStore(url, archive=location, limits=_LIMITS)
         await store.open()
-        ready.send(None)
-        await store.archive_finished()
+        archiving = asyncio.create_task(store.archive_finished())
+        while not archiving.done() and not any(file.is_pending for file in (await store._archived.catalog.survey()).files):
+            await asyncio.wait([archiving], timeout=0.002)
+        ready.send(None)  # nothing has changed before this point
+        await archiving
 
     _archiver._MAX_FILE_RUNS = _RUNS_PER_FILE
     asyncio.run(work())
@@ -53,7 +56,7 @@ class _Campaign:
         self.seen: Counter[str] = Counter()
         self._random = random.Random(seed)
         self._processes = multiprocessing.get_context("forkserver")
-        self._processes.set_forkserver_preload([__name__, "pyarrow.parquet", "pandas"])
+        self._processes.set_forkserver_preload([__name__, "pyarrow.parquet", "pyarrow.pandas_compat", "pandas"])
         self._window_s = 0.1
 
     async def _write(self, ctx: StepContext) -> str:
@@ -74,7 +77,7 @@ class _Campaign:
         archivers = [self._processes.Process(target=_archive, args=(self.server.url, self.location, writer)) for _ in range(2)]
         for archiver in archivers:
             archiver.start()
-        await asyncio.to_thread(lambda: [reader.recv() for _ in archivers])
+        await asyncio.to_thread(reader.recv)
         failed = [run_id for run_id, status in self.statuses.items() if status == "failed"]
         retries = asyncio.gather(*(self._retry(coordinator, run_id) for run_id in draw.sample(failed, min(3, len(failed)))))
         await self._kill(archivers)
@@ -136,16 +139,19 @@ class _Campaign:
 async def kill_campaign(kills: int, seed: int) -> dict[str, Any]:
     """Run the campaign and return the results by name."""
     logging.getLogger("agentraft_ray").setLevel(logging.ERROR)  # the planned failures
-    started, errors = time.monotonic(), 0
+    started, errors = time.monotonic(), Counter[str]()
     with tempfile.TemporaryDirectory(prefix="history-") as directory:
         campaign = _Campaign(Path(directory), seed)
         try:
             async with campaign.coordinator() as coordinator:
                 for _ in range(kills):
                     await campaign.round(coordinator)
-                    errors += await campaign.miscounted()
-            errors += await campaign.errors() + await campaign.check_files() + await campaign.errors() + await campaign.miscounted()
+                    errors["errors in totals"] += await campaign.miscounted()
+            errors["errors in lists and audits"] += await campaign.errors()
+            errors["errors in files"] += await campaign.check_files()
+            errors["errors in lists and audits"] += await campaign.errors()
+            errors["errors in totals"] += await campaign.miscounted()
         finally:
             await campaign.store.close()
     totals = {"runs": len(campaign.statuses), "retried runs": len(campaign.retried), "seconds": round(time.monotonic() - started)}
-    return {"errors": errors, **totals, **dict(sorted(campaign.seen.items()))}
+    return {"errors": errors.total(), **errors, **totals, **dict(sorted(campaign.seen.items()))}

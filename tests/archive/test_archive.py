@@ -235,6 +235,26 @@ async def test_two_archivers_without_the_lock(open_store: Open, tmp_path: Path, 
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
+async def test_abandoned_file_is_found_if_its_writer_continues(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = open_store()
+    await finish(store, "good")
+    catalog, pending = store._archived.catalog, []
+
+    async def abandon() -> None:
+        pending.extend((await catalog.survey()).files)
+        await catalog.abandon(pending[0].name, pending[0].entry)
+
+    async def abandon_late_and_crash() -> None:
+        await abandon()
+        await crash()
+
+    before(monkeypatch, Archiver, "_complete", abandon)
+    before(monkeypatch, Catalog, "publish", abandon_late_and_crash)
+    with pytest.raises(Crash):
+        await store.archive_finished()
+    assert (await Client(open_store(archive=None)).audit("good")).is_sound
+
+
 async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -> None:
     store, key = open_store(), bytes(32)
     await finish(store, "good", "bad", encryption_key=key)
