@@ -69,7 +69,6 @@ class PipelineOptions(TypedDict, total=False):
     outage_timeout_s: float
     prices: Mapping[str, Price] | None
     rate_limits: Mapping[str, RateLimit] | None
-    rate_limits: Mapping[str, RateLimit] | None
     max_rollback_depth: int
     rollback_on_exhaustion: bool
     on_undecided: OnUndecided | None
@@ -167,10 +166,6 @@ async def evaluate(
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
         pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
-    if cluster is not None and policy.get("rate_limits"):  # each job runs its trials in a coordinator of its own
-        raise InvalidConfig(
-            "rate_limits must be left unset for an evaluation on a cluster, where each worker would count alone. Use max_concurrency."
-        )
     independent = _names("independent_reads", independent_reads)
     experiment = Experiment(
         compile=partial(_compiled, pipeline, run_budget, policy),

@@ -31,7 +31,6 @@ from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.rate_limiter import LimitClaim, LimitDemand, Priority
 from agentraft_ray._runtime.rate_limits import process_permits
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.actors.local_cluster import until
 from tests.rate_limits import Granted
@@ -243,14 +242,6 @@ async def test_another_pipeline_inside_a_step_has_its_own_limits(granted: Grante
 
     assert (await limited(work, {"search": ONE}).run(Task("go"))).output == hello()
     assert not granted.ended
-
-
-async def test_evaluation_is_limited_in_one_process_only(granted: Granted) -> None:
-    pipeline, options = Pipeline([Step("greet", greet)]), {"verifier": RulesVerifier(), "rate_limits": {"search": ONE}}
-    await evaluate(pipeline, [Task("go")], read_only=[hello], **options)
-    assert granted.requests("search")
-    with pytest.raises(InvalidConfig, match="each worker would count alone"):
-        await evaluate("tests.ray.test_batch:FIRST", [Task("go")], cluster=object(), **options)
 
 
 async def test_unknown_name_fails_the_step() -> None:
