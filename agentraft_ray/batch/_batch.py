@@ -244,7 +244,7 @@ class AsyncBatch:
     async def _driving(
         self, table: BatchTable, source: BatchInput | None, *, is_whole: bool
     ) -> AsyncIterator[tuple[CoordinatorPort, Head, RowReader | None]]:
-        """Open the input, store the settings, and hold a lease that shows that the batch is running."""
+        """Open the input, store the settings, and hold the lease of a driver."""
         runner = self._require_runner()
         async with contextlib.AsyncExitStack() as stack:
             stored, reader = None, None
@@ -302,7 +302,7 @@ class AsyncBatch:
         head.columns = merged(head.columns, columns) if head.ended or head.counts["running"] else columns
 
     async def pause(self, reason: str = "") -> None:
-        """Let no further row start, in any process. Rows in progress continue, and `run` then returns."""
+        """Let no further row start in any process. `run` returns when the others have ended."""
         await self._call(lambda table: table.change_head(lambda head: pause(head, "manual", reason or "The batch was paused on request.")))
 
     async def unpause(self) -> None:
@@ -365,7 +365,7 @@ class AsyncBatch:
         return await self._call(read)
 
     async def causes(self) -> dict[str, int]:
-        """Return the number of failed, cancelled and waiting rows for each cause, most frequent first."""
+        """Count the failed, cancelled and waiting rows by cause, most frequent first."""
 
         async def count(table: BatchTable) -> dict[str, int]:
             counts: Counter[str] = Counter()
@@ -458,7 +458,7 @@ class AsyncBatch:
         return await self._call(read)
 
     async def to_pandas(self, **filters: Unpack[RowFilter]) -> pd.DataFrame:
-        """Return the selected rows as a data frame. Integer and boolean columns keep their types despite nulls."""
+        """Return the selected rows as a data frame with nullable integers and booleans."""
         require_extra("Batch.to_pandas", "batch")
         return data_frame(await self.to_arrow(**filters))
 
@@ -509,7 +509,7 @@ class AsyncBatch:
         progress: Callable[[BatchStatus], None] | None = None,
         **filters: Unpack[RowFilter],
     ) -> BatchStatus:
-        """Run the selected rows again. Without `status`, `ids` or `positions`, these are the failed rows.
+        """Run rows again: the failed rows, unless `status`, `ids` or `positions` is given.
 
         Committed steps that have not changed are kept, and no effect runs twice. An output or
         question that waits for a human is discarded. A row that has succeeded runs again only if

@@ -88,7 +88,7 @@ class Driver:
         self._has_changed = asyncio.Event()
 
     async def run(self, reader: RowReader | None) -> None:
-        """Continue the unfinished rows, run the new rows of the input, and wait for other drivers."""
+        """Continue the unfinished rows, run the new rows, and wait for other drivers."""
         await self._supervised(self._run(reader))
 
     async def process(self, reader: RowReader, slots: asyncio.Semaphore) -> list[tuple[InputRow, int]]:
@@ -147,7 +147,7 @@ class Driver:
                 yield pair
 
     async def _check_ids(self, row: InputRow) -> None:
-        """Reject tasks that were created again with random ids, which would all run a second time."""
+        """Reject tasks that were created again with random ids, which would all run twice."""
         if _GENERATED_ID.fullmatch(row.id or "") and not await self._table.positions_of([row.key]):
             for first in await self._table.entries([0]):
                 if first.content == row.content and _GENERATED_ID.fullmatch(first.id or ""):
@@ -157,7 +157,7 @@ class Driver:
                     )
 
     async def _unfinished(self, *, is_first: bool) -> AsyncIterator[_Work]:
-        """Yield the rows that can continue without their input. After the first pass, a waiting row needs a decision."""
+        """Yield the rows that can continue without input. Only the first pass retries repairs."""
         passes: list[list[RowStatus]] = [["running", "waiting"], ["pending"]]  # pending rows may wait for the end of the others
         for statuses in passes:
             async for entries in self._table.scan(statuses):
@@ -187,7 +187,7 @@ class Driver:
         return [entry for entry, meta in zip(entries, metas, strict=True) if meta is None]
 
     def _may_be_new(self, entry: Entry) -> bool:
-        """Return True if a missing run of this row was never created, rather than forgotten by the store."""
+        """Return True if a missing run cannot have been created and then forgotten."""
         limits: Limits = getattr(self._client.store, "limits", Limits())
         remembered_s = max(limits.retention_s, limits.idempotency_ttl_s)
         return not entry.log_index and not entry.generation and time.time() - entry.started_at < remembered_s
@@ -249,7 +249,7 @@ class Driver:
         return transaction.head, answers
 
     async def _adopt_running(self) -> None:
-        """Follow the rows of other drivers that keep this driver's rows from starting. Those drivers may be dead."""
+        """Follow the rows that keep others from starting, because their driver may be dead."""
         async for entries in self._table.scan(["running"]):
             for entry in entries:
                 if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
@@ -301,7 +301,7 @@ class Driver:
             await self._record_error(work, error)
 
     async def _execute(self, work: _Work, on_waiting: OnWaiting) -> None:
-        """Follow the run of a row until it ends or cannot continue, and record its waits and its result."""
+        """Follow a run until it ends or cannot continue, and record its waits and its result."""
         entry, coordinator = work.entry, self._coordinator
         task = work.task if self._may_be_new(entry) else None
         budget = None if task is None else self._budget.for_run(entry.held)
@@ -335,7 +335,7 @@ class Driver:
         await self._record(work, status="waiting")
 
     async def _must_leave(self, run_id: str, wait: RunWait) -> bool:
-        """Return True to stop following a run that needs a repair, waits for a deadline, or holds up a paused batch."""
+        """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
         is_stuck = wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
         return is_stuck and run_id in await undecided(self._client.store, [run_id])
 
@@ -376,7 +376,7 @@ class Driver:
                 self._on_head(self._head)
 
     async def _parked(self) -> tuple[list[_Work], bool]:
-        """Return the running rows whose runs are in a short or timed wait, and whether these are all."""
+        """Return the running rows whose runs are parked, and whether these are all."""
         works = [work for work in self._rows.values() if work.is_started and work.entry.status == "running"]
         metas = await self._client.store.metas([self._table.run_id(work.entry) for work in works])
         parked = [work for work, meta in zip(works, metas, strict=True) if isinstance(meta, RunMeta) and meta.status == "parked"]
@@ -395,7 +395,7 @@ class Driver:
                 work.wake()
 
     async def _pause_if_breaker_stays_open(self) -> None:
-        """A rejected probe uses no retry, so rows behind a breaker that never closes would wait forever."""
+        """Pause, because a rejected probe uses no retry and the rows would wait forever."""
         parked, are_all = await self._parked()
         scopes = [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"] if parked and are_all else []
         if scopes:
@@ -431,7 +431,7 @@ def _unstarted(_: Head, entry: Entry) -> Entry | None:
 
 
 def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
-    """Return a row whose run could not be created, for example because the cluster cannot import the pipeline."""
+    """Return a row whose run was not created, as when a cluster cannot import the pipeline."""
     if entry.status != "running" or entry.log_index:
         return None
     new = replace(entry, status="pending", limit=NOTHING, cause=cause, reason=reason)

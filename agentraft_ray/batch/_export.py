@@ -1,4 +1,4 @@
-"""Writes the results of a batch to files. A file appears only when it is complete. Everything blocks."""
+"""Writes the results of a batch with blocking calls. A file appears only when it is complete."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def check_destination(destination: str | os.PathLike[str]) -> None:
 
 
 class Exporter:
-    """Writes one file, or numbered Parquet files in a directory. Either replaces an earlier export."""
+    """A writer of one file or of numbered Parquet files, which replace an earlier export."""
 
     def __init__(self, destination: str | os.PathLike[str], columns: Mapping[str, str]) -> None:
         check_destination(destination)

@@ -117,7 +117,7 @@ class RowReader:
         self._check_columns()
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
         self._seen = sqlite3.connect("", check_same_thread=False)
-        # After a cancellation a thread may still be reading, and SQLite must not be closed while it is in use.
+        # A thread may still be reading after a cancellation, and closing SQLite then crashes.
         weakref.finalize(self, self._seen.close).atexit = False
         self._seen.execute("CREATE TABLE seen (key TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
 
@@ -327,7 +327,7 @@ def _open_files(url: str) -> tuple[int | None, Iterator[Any]]:
 
 
 def _list_files(url: str) -> list[_File]:
-    """Return the files under a location in the order of their names, or the one file that it names."""
+    """Return the file that a URL names, or the files under it in the order of their names."""
     location = open_location(url)
     if location.url.startswith("s3://"):
         with importing_extra("Reading a batch from S3", "batch"):

@@ -29,8 +29,8 @@ _MAX_BLOCKED = 3  # as for a breaker, so that one bad row does not stop the othe
 class RowBudget:
     """The part of a batch's budget to set aside for each row of a pipeline.
 
-    If the cost of an attempt or a run is bounded, the amount is the row's worst case, and becomes the
-    budget of its run. Otherwise it is the largest cost of a row so far, which is only an estimate.
+    If the cost of an attempt or a run is bounded, the amount is the row's worst case, and becomes
+    the budget of its run. Otherwise it is only an estimate: the largest cost of a row so far.
     """
 
     def __init__(self, settings: Settings, plan: Plan) -> None:
@@ -54,16 +54,20 @@ class RowBudget:
 
     def grant(self, head: Head, available: Usage) -> Usage | None:
         """Return the amount to set aside for one more row, or None if too little is available."""
-        settings = self._settings
-        for bound in (self._worst,) if head.counts["running"] else (self._worst, self._clean):  # the last row gets all that is left
-            tokens = bound.tokens if self._bounds_tokens else head.largest.tokens
-            nano_usd = bound.nano_usd if self._bounds_usd else head.largest.nano_usd
-            lacks_tokens = settings.budget_tokens is not None and available.tokens < max(1, tokens)
-            lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, nano_usd)
-            if not lacks_tokens and not lacks_usd:
-                wanted = Usage(tokens, nano_usd) | self._worst
-                return Usage(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
-        return None
+        settings, wanted = self._settings, self._or_estimate(self._worst, head)
+        needed = wanted if head.counts["running"] else self.least(head)  # the last row gets all that is left
+        lacks_tokens = settings.budget_tokens is not None and available.tokens < max(1, needed.tokens)
+        lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, needed.nano_usd)
+        if lacks_tokens or lacks_usd:
+            return None
+        return Usage(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
+
+    def least(self, head: Head) -> Usage:
+        """Return the amount that a row without retries may need."""
+        return self._or_estimate(self._clean, head)
+
+    def _or_estimate(self, bound: Usage, head: Head) -> Usage:
+        return Usage((bound if self._bounds_tokens else head.largest).tokens, (bound if self._bounds_usd else head.largest).nano_usd)
 
     def for_run(self, granted: Usage, spent: Cost = FREE) -> Budget | None:
         """Return the budget of a run that has `spent` so much, and may spend `granted` more."""
@@ -96,25 +100,25 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
     if granted is None:
         if running:
             return "wait"
-        pause(head, "budget", _budget_reason(head))
+        pause(head, "budget", _budget_reason(head, budget.least(head)))
         return "paused"
     if head.canary_started is not None and settings.canary:
         head.canary_started += 1
     return replace(entry, status="running", started_at=int(time.time()), limit=entry.charged + granted)
 
 
-def _budget_reason(head: Head) -> str:
+def _budget_reason(head: Head, needed: Usage) -> str:
     settings, parts = head.settings, []
     if settings.budget_tokens is not None:
-        parts.append(f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens")
+        parts.append(f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens are spent, and a row may need {needed.tokens:,}")
     if settings.budget_usd is not None:
-        parts.append(f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f}")
-    held = ", and more is set aside for waiting rows" if head.held != NOTHING else ""
-    return f"The budget does not cover another row: {' and '.join(parts)} are spent{held}. Run the batch again with a larger budget."
+        parts.append(f"${head.charged.usd:,.4f} of ${settings.budget_usd:,.4f} are spent, and a row may need ${needed.usd:,.4f}")
+    held = " More is set aside for waiting rows." if head.held != NOTHING else ""
+    return f"The budget does not cover another row: {'; '.join(parts)}.{held} Run the batch again with a larger budget."
 
 
 def note_end(head: Head, old: Entry, new: Entry, *, is_blocked: bool) -> None:
-    """Count a row that has stopped running, or has ended after a wait, and pause the batch if needed."""
+    """Count a row that has stopped running or has ended, and pause the batch if needed."""
     head.ended += old.status == "running"
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])

@@ -153,7 +153,7 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
 
 
 async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry]) -> None:
-    """Update the rows whose runs have changed, as after a decision while no process ran the batch."""
+    """Update the rows whose runs have changed, as after a decision without a driver."""
     entries = [entry for entry in entries if entry.has_run and entry.redo is None]
     metas = await client.store.metas([table.run_id(entry) for entry in entries])
     reads = asyncio.Semaphore(_MAX_READS)

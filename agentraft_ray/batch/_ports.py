@@ -1,4 +1,4 @@
-"""The parts of `Client` and `Coordinator` that a batch uses. Both create batches, so this package cannot import them."""
+"""The parts of `Client` and `Coordinator` that a batch uses. Both import this package."""
 
 from __future__ import annotations
 

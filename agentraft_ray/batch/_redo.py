@@ -1,4 +1,4 @@
-"""Applies a requested retry or fork to the run of a row. Every step is safe to repeat after a crash.
+"""Applies a retry or fork to the run of a row. Every step is safe to repeat after a crash.
 
 A row has at most one run that can make progress: an unfinished run is cancelled before it is
 forked, and the fork inherits its effects and idempotency keys.

@@ -19,7 +19,7 @@ ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
 
 
 class RowEffect(NamedTuple):
-    """An effect that a row has started. `arguments` and `result` are JSON text, cut at 2,000 characters."""
+    """An effect of a row. `arguments` and `result` are JSON text, cut at 2,000 characters."""
 
     name: str
     step: str
@@ -33,7 +33,7 @@ class BatchRow:
     """The result of one input row.
 
     Attributes:
-        id: The row's id as text, or None if it is missing. Without `id_column`, a digest of the row.
+        id: The id as text, or None if it is missing. A row without an id column has a digest.
         position: The row's index in the order in which the batch first read its input.
         status: "waiting" means that the row needs a decision, a repair or another `Batch.run`.
         cause: A short key by which to group rows that did not succeed, or "".

@@ -1,7 +1,7 @@
 """The one schema of a batch's results.
 
-The typed output columns are stored with the batch as a map from field names to type names, so that a
-process without the pipeline exports the same schema.
+The typed output columns are stored with the batch as a map from field names to type names, so that
+a process without the pipeline exports the same schema.
 """
 
 from __future__ import annotations

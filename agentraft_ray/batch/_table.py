@@ -57,7 +57,7 @@ _REGISTRY = "batches"
 
 
 class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An amount in integers, so that sums stay exact. `unpriced` is positive if a price is unknown."""
+    """An amount in integers, so that sums stay exact. `unpriced` counts unknown prices."""
 
     tokens: int = 0
     nano_usd: int = 0
@@ -239,7 +239,7 @@ class Head(msgspec.Struct):
 
 
 Change = Callable[[Head, Entry], Entry | None]
-"""Returns the new entry of a row, or None to leave it. It may modify the head, and may be called again."""
+"""Returns the new entry of a row, or None. It may modify the head, and may be called again."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_head = msgspec.msgpack.Decoder(Head).decode
@@ -301,7 +301,7 @@ class Transaction:
 
 
 class BatchTable:
-    """The stored form of one batch. Values are encrypted as the logs are. Use it on one event loop."""
+    """The stored form of one batch, for one event loop. Values are encrypted as the logs are."""
 
     def __init__(self, logs: RunLogs, name: str) -> None:
         if not isinstance(name, str) or not _NAME.fullmatch(name):
@@ -373,7 +373,7 @@ class BatchTable:
         await _change_registry(self._logs, lambda names: [name for name in names if name != self.name])
 
     async def transact(self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()) -> T:
-        """Load the head and some rows, call `work`, and write its changes. Repeat after a conflict."""
+        """Call `work` on the head and some rows, and write its changes. Repeat on a conflict."""
         fields, backoff_s = ["head", *_fields_of(positions)], _MAX_BACKOFF_S / 16
         async with self._lock:
             while True:  # a conflict means that another writer has made progress
@@ -453,7 +453,7 @@ def _fields_of(positions: Iterable[int]) -> list[str]:
 
 
 async def batch_names(logs: RunLogs) -> list[str]:
-    """Return the names of all batches, oldest first. Names are not encrypted: run ids contain them."""
+    """Return the names of all batches, oldest first. Like run ids, they are not encrypted."""
     _, [names] = await logs.store.read_table(_REGISTRY, ["names"])
     return (names or b"").decode().split()
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray import NonRetryableError, Pipeline, Step, StepContext
+from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
@@ -110,6 +112,52 @@ async def test_expired_row_is_not_retried() -> None:
         [row] = await batch.rows()
     assert (row.status, len(row.effects), shop.count("reply")) == ("failed", 1, 1)
     assert row.reason.startswith("The row cannot run again: RunExpired")
+
+
+@pytest.mark.server
+async def test_archived_rows_are_read_retried_and_forked(tmp_path: Path) -> None:
+    shop, store = Shop(), RedisCheckpointStore.embedded(tmp_path, archive=tmp_path / "archive")
+    shop.failing = {"1", "2"}
+
+    def steps(version: str) -> list[Step]:
+        return [*shop.steps(version), Step("report", lambda _: "x" * 20_000)]
+
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(store.close)
+        coordinator = await stack.enter_async_context(coordinator_of(*steps(""), store=store))
+        batch = batch_of(coordinator, tickets(3))
+        await batch.run()
+        assert (await store.archive_finished()).runs == 3
+        shop.failing = set()
+        await batch.retry(ids=[1])
+        await batch.retry(pipeline=Pipeline(steps("-v2"), "shop"))
+        assert [(len(row.output), row.inputs) for row in await batch.rows(with_inputs=True)] == [(20_000, row) for row in tickets(3)]
+    assert (shop.count("look_up"), shop.count("reply"), shop.refunds.total()) == (3, 5, 3)
+
+
+async def test_questions_are_answered_by_run_and_never_approved() -> None:
+    shop = Shop()
+
+    async def ask(ctx: StepContext) -> str:
+        return await ctx.ask("Refund?", options=("yes", "no"))
+
+    async def parent(ctx: StepContext) -> str:
+        await ctx.run(child, Task("Refund", id=ctx.task.id))
+        return await ask(ctx)
+
+    child = Pipeline(shop.steps(needs_approval=True), "child")
+    async with coordinator_of(Step("parent", parent)) as coordinator:
+        batch = batch_of(coordinator, tickets(2))
+        await batch.run()
+        assert await batch.approve() == 2
+        await batch.run()
+        assert await batch.causes() == {"answer:parent": 2}
+        assert await batch.approve() == 0
+        await batch.retry(status="waiting")
+        await coordinator.answer(str((await batch.rows())[0].run_id), "yes")
+        await batch.run()
+        assert [(row.status, row.output) for row in await batch.rows()] == [("succeeded", "yes"), ("waiting", None)]
+    assert shop.refunds.total() == 2
 
 
 async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:

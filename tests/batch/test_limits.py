@@ -42,6 +42,7 @@ async def test_budget_holds_across_drivers_and_restarts(budget: Budget) -> None:
         await asyncio.gather(*(batch_of(coordinator, tickets(30), budget=budget).run() for coordinator in (one, two)))
         status = await batch_of(one, tickets(30)).run()
         assert (status.state, status.pause_kind, status.succeeded, status.pending, meter.tokens) == ("paused", "budget", 10, 20, 2_000)
+        assert "a row may need" in status.reason
         status = await batch_of(one, tickets(30), budget=Budget()).run()
     assert (status.state, status.cost.tokens, status.cost.usd) == ("finished", 6_000, 0.6)
 
@@ -86,6 +87,19 @@ async def test_failure_rate_pauses_the_batch() -> None:
         assert (await batch.process([{"id": 59}]))["cause"].to_pylist() == ["paused:failure_rate"]
         shop.failing = set()
         assert (await batch.run()).succeeded == 40
+
+
+async def test_pause_lets_rows_in_progress_finish() -> None:
+    async def work(ctx: StepContext) -> str:
+        if ctx.task.id == "1":
+            await coordinator.client.batch("tickets").pause("maintenance")
+        return "done"
+
+    async with coordinator_of(Step("work", work)) as coordinator:
+        batch = batch_of(coordinator, tickets(5), max_concurrency=1)
+        status = await batch.run()
+        assert (status.pause_kind, status.reason, status.succeeded, status.pending) == ("manual", "maintenance", 2, 3)
+        assert (await batch.run()).succeeded == 5
 
 
 async def test_canary_runs_alone_and_repeats_after_a_failure() -> None:
