@@ -9,7 +9,6 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from operator import attrgetter
 from pathlib import Path
 from typing import ParamSpec, TypeVar
 
@@ -37,7 +36,6 @@ _NAMED_RETENTION_S = 365 * 24 * 3600
 _CACHED_INDEXES, _CACHED_ROWS = 200, 20_000
 _CACHED_LOCATIONS = 4
 _CACHED_GROUPS = 4
-_place_of = attrgetter("finished_us", "run_id")
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +165,7 @@ class ArchivedRuns:
         except ArchiveFileMissing as error:
             self._missing.log("Some archived runs are not listed: %s", error)
             return []
-        end = len(rows) if before is None else bisect_left(rows, before, key=_place_of)
+        end = len(rows) if before is None else bisect_left(rows, before, key=lambda row: RunPlace(row.finished_us, row.run_id))
         wanted = (row for row in reversed(rows[:end]) if part in {"finished", row.outcome} and row.run_id not in file.withdrawn)
         return [(RunPlace(row.finished_us, row.run_id), row.label) for row in itertools.islice(wanted, count)]
 

@@ -491,7 +491,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
         """See `RunStore.blob_blocking`."""
         key = self.keys.run(run_id).blobs
-        return self._read_blocking(run_id, key, lambda client: client.hget(key, name), lambda at: self._archived.blobs(at, name).get(name))
+        found: bytes | None = self._read_blocking(
+            run_id, key, lambda client: client.hget(key, name), lambda at: self._archived.blobs(at, name).get(name)
+        )
+        return found
 
     async def _read(self, run_id: str, key: str, on_server: Callable[[Any], Awaitable[T]], in_archive: Callable[[ArchivePointer], T]) -> T:
         """Read from the server, or else from the archive. Without a pointer, read again: the run may have been restored meanwhile."""

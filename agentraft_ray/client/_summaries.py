@@ -14,7 +14,7 @@ from agentraft_ray._runtime.labels import RunLabel, decode_label, label_of
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunBrief, RunMeta, RunPart, RunPlace
 from agentraft_ray.client._views import RunPage, RunSummary
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreUnavailable
+from agentraft_ray.errors import AgentRaftError, ForeignKey, InvalidConfig, LogCorrupted, StoreUnavailable
 from agentraft_ray.result import RunStatusName
 
 __all__ = ["PAGE_RUNS_MAX", "STATUSES", "RunFilter", "list_page", "status_of", "statuses_of", "summaries_of"]
@@ -208,8 +208,8 @@ async def _matching(logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[Run
     found = []
     for place, stored in listed:
         label = decode_label(logs.cipher, place.run_id, stored)
-        is_match = label is not None and wanted.matches(place.run_id, label.pipeline, label.goal)
-        if label is None or (not is_match and label.is_cut and wanted.pipeline in {"", label.pipeline}):
+        is_match = wanted.matches(place.run_id, *(("", "") if label is None else (label.pipeline, label.goal)))
+        if not is_match and (not stored if label is None else label.is_cut and wanted.pipeline in {"", label.pipeline}):
             is_match = await _log_matches(logs, wanted, place.run_id)
         if is_match:
             found.append(place)
@@ -219,8 +219,8 @@ async def _matching(logs: RunLogs, wanted: RunFilter, listed: Sequence[tuple[Run
 async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
     try:
         state = await _admitted(logs, run_id)
-    except LogCorrupted:
-        return wanted.matches(run_id, "", "")
+    except (LogCorrupted, ForeignKey):
+        return False
     return wanted.matches(run_id, state.plan.spec.name, state.task.goal)
 
 

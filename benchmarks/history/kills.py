@@ -62,7 +62,7 @@ class _Campaign:
     async def _write(self, ctx: StepContext) -> str:
         if ctx.task.inputs["fails"] and ctx.task.id not in self.retried:
             raise ValueError("a planned failure")
-        return f"The report of {ctx.task.id}. " * ctx.task.inputs["sentences"]
+        return f"The report of {ctx.task.id}. " * int(ctx.task.inputs["sentences"])
 
     def coordinator(self) -> Coordinator:
         return wrap(Pipeline([Step("write", self._write, max_retries=0)]), store=self.store, failure_threshold=10**6)

@@ -14,12 +14,14 @@ from click.testing import CliRunner
 
 from agentraft_ray import Limits, RedisCheckpointStore, wrap
 from agentraft_ray._cli.main import cli
+from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.checkpoint._archive_schedule import Backlog
 from agentraft_ray.checkpoint._archived_runs import archive_settings
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreUnavailable
 from agentraft_ray.testing.store_conformance import present, until
 from tests.archive.runs import PIPELINE, coordinator, finish, task
+from tests.store.actor_peer import ActorPeer
 from tests.store.servers import TestServer, binaries, running
 
 pytestmark = pytest.mark.server
@@ -109,10 +111,10 @@ async def test_logs_stay_while_the_archive_fails(server: TestServer, tmp_path: P
     (tmp_path / "archive").write_text("not a directory")
     store = RedisCheckpointStore(server.url, archive=tmp_path / "archive", limits=Limits(retention_s=1))
     await finish(store, "good")
-    await until(lambda: asyncio.sleep(0, "Finished runs stay in the store" in caplog.text), "a warning")
-    assert str(tmp_path / "archive") in caplog.text
     with pytest.raises(StoreUnavailable, match="stay in the store"):
         await store.archive_finished()
+    await until(lambda: asyncio.sleep(0, "Finished runs stay in the store" in caplog.text), "a warning")
+    assert str(tmp_path / "archive") in caplog.text
     assert (await Client(store).audit("good")).is_sound
     (tmp_path / "archive").unlink()
 
@@ -121,6 +123,19 @@ async def test_logs_stay_while_the_archive_fails(server: TestServer, tmp_path: P
 
     await until(is_archived, "the run to be archived")
     await store.close()
+
+
+@pytest.mark.usefixtures("fast_checks")
+async def test_store_actor_archives_for_its_cluster(server: TestServer, tmp_path: Path) -> None:
+    peer = ActorPeer(StoreSpec.server(server.url, archive=str(tmp_path), limits=Limits(retention_s=1)))
+    store = ClusterStore(peer.spec, peer)
+    await finish(store, "good")
+    async with asyncio.timeout(120):
+        while (await present(store, "good")).archived is None:
+            await asyncio.sleep(0.05)
+    assert (await Client(store).audit("good")).is_sound
+    await store.close()
+    await peer.close()
 
 
 def test_short_script_leaves_its_run_to_the_command(tmp_path: Path) -> None:
