@@ -37,9 +37,9 @@ from agentraft_ray.evaluation._library import FAULTS
 from agentraft_ray.evaluation._recording import read_recording
 from agentraft_ray.evaluation._report import EvaluationReport
 from agentraft_ray.evaluation._sandbox import Answer, NoVerifier, check_placement
-from agentraft_ray.evaluation._scoring import Scorer, scorer_parameters
+from agentraft_ray.evaluation._scoring import NOT_HAPPENED, Scorer, scorer_parameters
 from agentraft_ray.evaluation._tools import known_tools
-from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Mode, Trial
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.trace import Redact
@@ -421,7 +421,7 @@ class _Driver:
             clean_runs=tuple(clean_runs),
             trials=tuple(trials),
             incomplete=self._jobs.incomplete,
-            warnings=tuple(self._warnings(clean_runs)),
+            warnings=tuple(self._warnings(clean_runs, trials)),
         )
 
     def _task(self, task: Task) -> CleanJob:
@@ -467,7 +467,7 @@ class _Driver:
         is_free = self._experiment.mode == "detect" and all(verifier.is_cheap(step.criticality) for verifier, step in pairs)
         return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
 
-    def _warnings(self, clean_runs: Sequence[CleanRun]) -> Iterable[str]:
+    def _warnings(self, clean_runs: Sequence[CleanRun], trials: Sequence[Trial]) -> Iterable[str]:
         if skipped := [one for one in clean_runs if one.skipped]:
             yield f"No faults were injected into {len(skipped)} of {len(clean_runs)} tasks. {skipped[0].task_id}: {skipped[0].skipped}"
         if self._experiment.scorer is None and (differing := sum(bool(one.controls_differing) for one in clean_runs)):
@@ -477,6 +477,11 @@ class _Driver:
             )
         if self._experiment.mode == "full" and any(step.needs_approval or step.approve_before for step in self._compiled.pipeline.block):
             yield "Approvals that the clean run needed were granted without review, so faults that a reviewer would notice count as silent."
+        if stubbed := [trial.verified.detail.partition(". ")[0].rstrip(".") for trial in trials if NOT_HAPPENED in trial.verified.detail]:
+            yield (
+                f"{len(stubbed)} trials are inconclusive because of a read after a stubbed effect. {stubbed[0]}. If no effect changes "
+                "a tool's results, list it in independent_reads= (--independent-read)."
+            )
         if self._jobs.tools:
             yield f"These tools are declared neither as effects nor as read-only, and have run: {', '.join(sorted(self._jobs.tools))}."
 

@@ -29,13 +29,14 @@ from agentraft_ray.evaluation._sandbox import SandboxRun
 from agentraft_ray.evaluation._trials import Catch, TrialOutcome, TrialRun, Usage
 from agentraft_ray.taxonomy import Cost
 
-__all__ = ["MAX_REASON_CHARS", "Judge", "Objection", "Scorer", "Stability", "objections", "scorer_parameters", "usage_of"]
+__all__ = ["MAX_REASON_CHARS", "NOT_HAPPENED", "Judge", "Objection", "Scorer", "Stability", "objections", "scorer_parameters", "usage_of"]
 
 Scorer = Callable[..., Any]
 """A sync or async function that returns True for a correct run; see `evaluate`."""
 
 _PARAMETERS = ("task", "output", "outputs", "effects", "expected")
 MAX_REASON_CHARS = 300
+NOT_HAPPENED = "which has not really happened"
 _NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
 
 
@@ -245,7 +246,7 @@ class Judge:
             elif write is None:
                 write = record if record in stubbed else None
             elif record.details.kind == "tool" and not record.is_generated and record.details.name not in self._independent:
-                return f"The tool {record.details.name} ran after the effect {write.public_name}, which has not really happened."
+                return f"The tool {record.details.name} ran after the effect {write.public_name}, {NOT_HAPPENED}."
         return ""
 
     def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:

@@ -314,7 +314,11 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
         return receipt["id"]
 
     stubs = {"pay": lambda amount: {"id": f"r{amount}"}}
-    [trial] = await trials_of([ten, act], [OUTPUT], stubs=stubs)
+    evaluation = (
+        await evaluate(Pipeline([ten, act]), TASKS[:1], faults=[OUTPUT], verifier=MockVerifier(), read_only=[total], stubs=stubs)
+    ).evaluation
+    [trial] = evaluation.trials
+    assert "independent_reads=" in evaluation.warnings[0]
     assert (trial.verified.outcome, trial.verified.output) == ("inconclusive", "r11")
     [trial] = await trials_of([ten, act], [OUTPUT], stubs=stubs, independent_reads=[total])
     assert trial.verified.outcome == "silent"
