@@ -261,7 +261,7 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
 
 
 def _tasks_of(file: Path) -> list[Task]:
-    """The tasks of a file; an id that is not given follows from the file's name, the line's number and what it says."""
+    """Return the tasks in a file. The default id is derived from the file's name, the line number and the task."""
     tasks = []
     for number, line in enumerate(file.read_text().split("\n"), 1):
         if not line.strip():

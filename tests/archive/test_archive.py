@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.archive._files import ArchiveFiles
 from agentraft_ray.checkpoint._archive_catalog import Catalog
@@ -19,6 +19,7 @@ from agentraft_ray.checkpoint._archiver import Archiver
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, RunFilter, audit_file
 from agentraft_ray.errors import ArchiveFileMissing, MissingExtra, RunExpired, RunIdConflict, StoreUnavailable
+from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.store_conformance import present, until
 from tests.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
 from tests.store.servers import TestServer, running_cluster
@@ -96,6 +97,13 @@ async def test_archived_runs_read_the_same(open_store: Open, place: str, request
     reader = Client(open_store(archive=None))  # it finds the location in the store
     assert await everything(reader) == expected
     assert (await audit_file(await reader.export("good"), reader.logs.cipher)).is_sound
+
+
+async def test_archived_run_can_be_evaluated(store: RedisCheckpointStore) -> None:
+    await finish(store, "good")
+    await store.archive_finished()
+    report = await evaluate(PIPELINE, runs=["good"], source=Client(store), mode="detect", faults=["refusal"], verifier=RulesVerifier())
+    assert {trial.task_id for trial in report.evaluation.trials} == {"good"}
 
 
 async def test_only_a_small_tombstone_stays(server: TestServer, store: RedisCheckpointStore) -> None:

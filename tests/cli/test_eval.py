@@ -58,7 +58,8 @@ def test_undeclared_tools_are_listed_and_need_confirmation(
 
 
 def test_trial_of_a_stored_run_is_reproduced(agentraft: Callable[..., Said], tasks: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    agentraft("run", "evaluated:pipeline", "--tasks", tasks)
+    for order in range(5):
+        agentraft("run", "evaluated:pipeline", "--goal", "Refund", "--input", f"order={order}")
     refunds = Path("refunds.txt").read_text()
     command = ("eval", "evaluated:pipeline", "--recent", 5, "--fault", "evaluated:faults", "--seed", 3, "--yes")
     trials = agentraft(*command, "--json").document["evaluation"]["trials"]
