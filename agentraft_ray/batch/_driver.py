@@ -62,6 +62,7 @@ class _Work:
     is_started: bool = False
     wait: RunWait | None = None
     woken: asyncio.Future[None] | None = None
+    on_end: Callable[[], None] = lambda: None  # called before the result of its run is copied
 
     def wake(self, *_: object) -> None:
         if self.woken is not None and not self.woken.done():
@@ -261,7 +262,7 @@ class Driver:
     # --- following a row -----------------------------------------------------------------------------------------------------
 
     async def _follow_in_slot(self, slots: asyncio.Semaphore, position: Task | str, on_waiting: OnWaiting) -> RunResult:
-        """Follow a row in a slot that other drivers share. A row that waits for a human gives it up."""
+        """Follow a row in a slot that other drivers share. It is free when the run ends or waits for a human."""
 
         def note(wait: RunWait) -> None:
             if wait.stop is not None:
@@ -271,6 +272,7 @@ class Driver:
         await slots.acquire()
         with contextlib.ExitStack() as slot:
             slot.callback(slots.release)
+            self._rows[int(str(position))].on_end = slot.close
             return await self._follow(position, note)
 
     async def _follow(self, position: Task | str, on_waiting: OnWaiting) -> RunResult:
@@ -329,6 +331,7 @@ class Driver:
                 await work.woken
         finally:
             await _cancel(running)
+        work.on_end()
         result = running.result()
         if result.status == "waiting" and not result.is_parked:
             result.raise_for_error()
