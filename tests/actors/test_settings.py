@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, fields
 from functools import cache
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -83,7 +84,7 @@ class Runner:
 
     def coordinator(self, pipeline: Pipeline, verifier: Verifier, settings: RunSettings, on_event: None) -> Any:
         """See `ClusterPort`."""
-        return load_compiled(encode(Definition(path_to(pipeline), path_to(verifier), settings)))
+        return SimpleNamespace(compiled=load_compiled(encode(Definition(path_to(pipeline), path_to(verifier), settings))))
 
     async def __call__(self, *steps: Step, verdict: Callable[[VerifyInput], Any] = lambda _: PASS, runs: int = 1) -> RunResult:
         """Run the steps several times in sequence, and return the last result."""
@@ -97,7 +98,7 @@ class Runner:
         if self._client is None:
             async with wrap(pipeline, store="memory", **options) as coordinator:
                 return [await coordinator.run(Task("goal", id=run_id)) for run_id in run_ids][-1]
-        compiled = wrap(pipeline, cluster=self, **options)
+        compiled = wrap(pipeline, cluster=self, **options).compiled
         return [await self._client.run(compiled, run_id, until_waiting=True) for run_id in run_ids][-1]
 
 
