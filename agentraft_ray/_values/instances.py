@@ -280,19 +280,21 @@ class _Pydantic(Family):
         return MISSING if field.is_required() else field.get_default(call_default_factory=True, validated_data=dict(others))
 
     def splitter(self, kind: Any) -> Splitter:
-        names, get_state = self.names(kind), _base_model().__getstate__
+        names, declared, get_state = self.names(kind), frozenset(self.names(kind)), _base_model().__getstate__
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields, unset = value.__dict__.copy(), []
             if tuple(fields) != names:  # it has unset fields, cached properties, or another order
                 unset = [name for name in names if name not in fields]
                 fields = {name: fields[name] for name in names if name in fields}
-            extra, private = value.__pydantic_extra__, value.__pydantic_private__
+            given, extra, private = value.__pydantic_fields_set__, value.__pydantic_extra__, value.__pydantic_private__
+            if extra is None and private is None and not unset and given == declared:
+                return fields, []
             if extra:
                 fields |= extra
             if private:
                 private = get_state(value)["__pydantic_private__"]  # without the undefined ones
-            return fields, [unset, sorted(value.__pydantic_fields_set__), extra is not None, private]
+            return fields, [unset, sorted(given), extra is not None, private]
 
         return split
 
@@ -301,7 +303,7 @@ class _Pydantic(Family):
         new, set_attribute = object.__new__, object.__setattr__
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
-            unset, given, has_extra, private = rest or ([], fields, False, None)  # it was a class of another library before
+            unset, given, has_extra, private = rest or ((), fields, False, None)
             extra = {}
             if fields.keys() != declared:
                 whole = self._completed(kind, fields, unset)

@@ -145,7 +145,7 @@ def _field_reader(kind: Any) -> _FieldReader | None:
 
 def _model_fields(item: Any) -> Mapping[Any, Any]:
     extra = getattr(item, "__pydantic_extra__", None)
-    return item.__dict__ | extra if extra else item.__dict__.copy()  # type: ignore[no-any-return]
+    return item.__dict__ | extra if extra else item.__dict__  # type: ignore[no-any-return]
 
 
 def plain(value: Any) -> Any:
