@@ -31,6 +31,7 @@ __all__ = [
     "encode_actions",
     "encode_leniently",
     "encode_view",
+    "is_lasting",
     "payload_of",
     "tolerating_errors",
 ]
@@ -141,9 +142,14 @@ def bound_arguments(fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappi
     """Return the given arguments of a call by parameter name. Positional arguments without a name are a list under the name of `*args`."""
     if not args:
         return dict(kwargs)
-    names, rest = _cached_parameters(fn) if inspect.isfunction(fn) and fn.__closure__ is None else _parameters(fn)
+    names, rest = _cached_parameters(fn) if is_lasting(fn) else _parameters(fn)
     extra = {rest: list(args[len(names) :])} if len(args) > len(names) else {}
     return {**dict(zip(names, args, strict=False)), **extra, **kwargs}
+
+
+def is_lasting(fn: Callable[..., Any]) -> bool:
+    """Return True if `fn` may be a cache key. A nested function may be new in each run, and hold that run's data."""
+    return inspect.isfunction(fn) and fn.__closure__ is None and not fn.__code__.co_flags & inspect.CO_NESTED
 
 
 def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:

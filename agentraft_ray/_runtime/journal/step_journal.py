@@ -24,7 +24,7 @@ from agentraft_ray._runtime.journal.gate import Gate
 from agentraft_ray._runtime.journal.guarded_effects import REFUSAL_HINT, GuardedEffectCall
 from agentraft_ray._runtime.journal.interception import ChangedArguments
 from agentraft_ray._runtime.journal.questions import AnswerForm, approval_text, checked_question
-from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments
+from agentraft_ray._runtime.journal.recording import TraceSpec, bound_arguments, is_lasting
 from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._runtime.outputs import OutputType, output_types
 from agentraft_ray._runtime.rate_limits import check_limit_name
@@ -378,7 +378,7 @@ _cached_type = functools.lru_cache(maxsize=1_024)(OutputType)
 
 
 def _type_of(fn: Callable[..., Any]) -> OutputType:
-    """Return the declared result type of a function. Closures are not cached, because they can be many and large."""
+    """Return the declared result type of a function. Nested functions are not cached, because they can be many and large."""
     if inspect.isclass(fn):
         return OutputType.of_annotation(fn)
-    return _cached_type(fn) if inspect.isfunction(fn) and fn.__closure__ is None else OutputType(fn)
+    return _cached_type(fn) if is_lasting(fn) else OutputType(fn)
