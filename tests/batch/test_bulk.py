@@ -160,6 +160,30 @@ async def test_questions_are_answered_by_run_and_never_approved() -> None:
     assert shop.refunds.total() == 2
 
 
+@pytest.mark.parametrize("is_bulk", [True, False])
+async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) -> None:
+    shop = Shop()
+    child = Pipeline(shop.steps(needs_approval=True), "child")
+
+    async def parent(ctx: StepContext) -> str:
+        await ctx.run(child, Task("Refund", id=ctx.task.id))
+        return "done"
+
+    async with coordinator_of(Step("parent", parent)) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        await batch.retry(status="waiting")
+        run_id = str((await batch.rows())[0].run_id)
+        if is_bulk:
+            await batch.approve()
+            assert await coordinator.client.store.inbox(run_id)
+        else:
+            [wait] = (await coordinator.client.view(run_id)).child_waits
+            await coordinator.client.approve(wait.run_id, wait.step)
+        assert (await batch.run()).succeeded == 1
+    assert shop.refunds.total() == 1
+
+
 async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
     shop = Shop()
     shop.failing = {"0"}
