@@ -14,7 +14,7 @@ from typing import NamedTuple, Self
 from agentraft_ray._api import coordinator_of
 from agentraft_ray._identity import check_run_id
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray._runtime.window import OnWaiting, Window, undecided
+from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
 from agentraft_ray.client._coordinator import Coordinator, follow_item
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference, reference_of_run
 from agentraft_ray.cluster._settings import ClusterSettings
@@ -95,7 +95,7 @@ class LocalDriver:
         async def follow(what: Task | str, on_waiting: OnWaiting) -> RunResult:
             return await follow_item(await self._coordinator_for(what, pipeline, verifier), what, on_waiting)
 
-        window = Window(follow, lambda run_ids: undecided(self._store, run_ids), 1)
+        window = RunWindow(follow, lambda run_ids: undecided(self._store, run_ids), 1)
         return [result async for result in window.results(itertools.takewhile(lambda _: not self.is_interrupted, wanted))]
 
     async def named(self, pipeline: str, verifier: str) -> Coordinator:

@@ -19,7 +19,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, Stor
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult, error_result
 
-__all__ = ["OnWaiting", "RunWait", "Window", "refused", "undecided"]
+__all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
 
 _DEFAULT_CONCURRENCY = 1_000
 _MAX_WAITING = 1_000  # runs that wait for a human and are held back until the others have ended
@@ -44,7 +44,7 @@ class RunWait(NamedTuple):
 OnWaiting = Callable[[RunWait], None]
 
 
-class Window:
+class RunWindow:
     """Follows runs until each has finished or waits for a human. Iterate once, with `results` or `blocking_results`.
 
     A run that waits for a human stays followed, so a decision continues it, but it does not count towards `max_concurrency`. It is returned

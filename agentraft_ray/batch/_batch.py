@@ -20,7 +20,7 @@ from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
-from agentraft_ray.batch._driver import Driver
+from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
@@ -28,7 +28,7 @@ from agentraft_ray.batch._outcomes import FINISHED, read_outcome, refresh
 from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, columns_of, concatenated, data_frame, merged
-from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchTable, Entry, Head, Redo, Settings, batch_names
+from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchSettings, BatchTable, Entry, Head, Redo, batch_names
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import AgentRaftError, BatchNotFound, InvalidConfig, RunExpired, RunNotFound, StoreError
 from agentraft_ray.extras import importing_extra, require_extra
@@ -155,7 +155,7 @@ class AsyncBatch:
         self._is_consumed = self._is_consumed or isinstance(source, Iterator)
         try:
             async with self._driving(table, source, is_whole=True) as (runner, head, reader):
-                await Driver(runner, table, head, on_head).run(reader)
+                await BatchDriver(runner, table, head, on_head).run(reader)
         except asyncio.CancelledError:
             with contextlib.suppress(StoreError, BatchNotFound):
                 await self._refresh(table, ["running"])
@@ -191,7 +191,7 @@ class AsyncBatch:
             assert reader is not None
             limit = head.settings.max_concurrency  # concurrent calls share it, and one table, so that their writes do not conflict
             table, slots = self._shared.setdefault((asyncio.get_running_loop(), limit), (table, asyncio.Semaphore(limit)))
-            placed = await Driver(runner, table, head).process(reader, slots)
+            placed = await BatchDriver(runner, table, head).process(reader, slots)
         head, results = await table.head(), []
         for start in range(0, len(placed), CHUNK_ROWS):
             part = placed[start : start + CHUNK_ROWS]
@@ -284,8 +284,8 @@ class AsyncBatch:
             raise InvalidConfig(f"Running a batch requires its pipeline. Use wrap(pipeline).batch(name={self.name!r}).")
         return self._runner
 
-    def _settings_over(self, stored: Head | None) -> Settings:
-        settings = replace(Settings() if stored is None else stored.settings, **self._settings)
+    def _settings_over(self, stored: Head | None) -> BatchSettings:
+        settings = replace(BatchSettings() if stored is None else stored.settings, **self._settings)
         if stored is not None and stored.size and settings.id_column != stored.settings.id_column:
             raise InvalidConfig(
                 f"id_column must stay {stored.settings.id_column!r} for batch {self.name!r}, got {settings.id_column!r}. "

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._blocking import user_threads
 from agentraft_ray._protocol.records import Wait, is_for_people
-from agentraft_ray._runtime.window import OnWaiting, RunWait, Window, undecided
+from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
 from agentraft_ray.batch._outcomes import FINISHED, applied, error_text, lost, read_outcome, refresh, wait_text
@@ -43,7 +43,7 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 
-__all__ = ["Driver"]
+__all__ = ["BatchDriver"]
 
 _TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
 _ADMISSION_POLL_S = 0.1
@@ -69,7 +69,7 @@ class _Work:
             self.woken.set_result(None)
 
 
-class Driver:
+class BatchDriver:
     """One pass of one process over a batch.
 
     Args:
@@ -204,7 +204,7 @@ class Driver:
                     yield str(work.entry.position)
 
         follow = self._follow if slots is None else partial(self._follow_in_slot, slots)
-        window = Window(follow, self._undecided, self._head.settings.max_concurrency)
+        window = RunWindow(follow, self._undecided, self._head.settings.max_concurrency)
         async with contextlib.aclosing(window.results(positions())) as results:
             async for result in results:
                 if result.error is not None:  # the errors of rows are in the table, so this one concerns the batch

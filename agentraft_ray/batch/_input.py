@@ -29,7 +29,7 @@ from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
-from agentraft_ray.batch._table import CHUNK_ROWS, Settings
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings
 from agentraft_ray.checkpoint._codec import NESTING_MAX, Codec, decode_output, encode_output
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.extras import importing_extra
@@ -109,7 +109,7 @@ class RowReader:
         InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
     """
 
-    def __init__(self, source: BatchInput, settings: Settings, limits: Limits) -> None:
+    def __init__(self, source: BatchInput, settings: BatchSettings, limits: Limits) -> None:
         self._settings = settings
         self._limits = limits
         self.total, self._records = _open(source)

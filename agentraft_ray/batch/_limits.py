@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray.batch._results import PauseKind
-from agentraft_ray.batch._table import NOTHING, Entry, Head, Settings, Usage
+from agentraft_ray.batch._table import NOTHING, Amount, BatchSettings, Entry, Head
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -33,7 +33,7 @@ class RowBudget:
     the budget of its run. Otherwise it is only an estimate: the largest cost of a row so far.
     """
 
-    def __init__(self, settings: Settings, plan: Plan) -> None:
+    def __init__(self, settings: BatchSettings, plan: Plan) -> None:
         self._settings = settings
         self._own = own = plan.policies.budget or BudgetSpec()
         self._reserve = settings.reserve.cost() if settings.reserve != NOTHING else own.reserved
@@ -47,12 +47,12 @@ class RowBudget:
             settings.budget_usd is not None and not self._bounds_usd
         )
 
-    def _bound(self, attempts: int) -> Usage:
+    def _bound(self, attempts: int) -> Amount:
         tokens = min(filter(None, [attempts * self._reserve.tokens, self._own.tokens]), default=0)
         usd = min(filter(None, [attempts * self._reserve.usd_at_least, self._own.usd]), default=0.0)
-        return Usage.of(Cost(tokens, usd))
+        return Amount.of(Cost(tokens, usd))
 
-    def grant(self, head: Head, available: Usage) -> Usage | None:
+    def grant(self, head: Head, available: Amount) -> Amount | None:
         """Return the amount to set aside for one more row, or None if too little is available."""
         settings, wanted = self._settings, self._or_estimate(self._worst, head)
         needed = wanted if head.counts["running"] else self.least(head)  # the last row gets all that is left
@@ -60,16 +60,16 @@ class RowBudget:
         lacks_usd = settings.budget_usd is not None and available.nano_usd < max(1, needed.nano_usd)
         if lacks_tokens or lacks_usd:
             return None
-        return Usage(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
+        return Amount(min(wanted.tokens, available.tokens), min(wanted.nano_usd, available.nano_usd))
 
-    def least(self, head: Head) -> Usage:
+    def least(self, head: Head) -> Amount:
         """Return the amount that a row without retries may need."""
         return self._or_estimate(self._clean, head)
 
-    def _or_estimate(self, bound: Usage, head: Head) -> Usage:
-        return Usage((bound if self._bounds_tokens else head.largest).tokens, (bound if self._bounds_usd else head.largest).nano_usd)
+    def _or_estimate(self, bound: Amount, head: Head) -> Amount:
+        return Amount((bound if self._bounds_tokens else head.largest).tokens, (bound if self._bounds_usd else head.largest).nano_usd)
 
-    def for_run(self, granted: Usage, spent: Cost = FREE) -> Budget | None:
+    def for_run(self, granted: Amount, spent: Cost = FREE) -> Budget | None:
         """Return the budget of a run that has `spent` so much, and may spend `granted` more."""
         own = self._own
         tokens, usd = own.tokens, own.usd
@@ -91,11 +91,11 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
         return "paused"
     if head.canary_started is not None and 0 < settings.canary <= head.canary_started:
         return "wait"
-    granted: Usage | None = NOTHING
+    granted: Amount | None = NOTHING
     if settings.budget_tokens is not None or settings.budget_usd is not None:
         if budget.is_estimated and running > head.sampled:  # concurrency grows with the number of rows behind the estimate
             return "wait"
-        total = Usage.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
+        total = Amount.of(Cost(settings.budget_tokens or 0, settings.budget_usd or 0.0))
         granted = budget.grant(head, total - (head.charged + head.held - entry.held))
     if granted is None:
         if running:
@@ -107,7 +107,7 @@ def admit(head: Head, entry: Entry, budget: RowBudget) -> Entry | Literal["wait"
     return replace(entry, status="running", started_at=int(time.time()), limit=entry.charged + granted)
 
 
-def _budget_reason(head: Head, needed: Usage) -> str:
+def _budget_reason(head: Head, needed: Amount) -> str:
     settings, parts = head.settings, []
     if settings.budget_tokens is not None:
         parts.append(f"{head.charged.tokens:,} of {settings.budget_tokens:,} tokens are spent, and a row may need {needed.tokens:,}")

@@ -27,13 +27,13 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end
 from agentraft_ray.batch._ports import ClientPort
 from agentraft_ray.batch._results import RowEffect, RowStatus
-from agentraft_ray.batch._table import NOTHING, BatchTable, Entry, Head, Usage
+from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, add_actions, standing_of
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["FINISHED", "Outcome", "applied", "error_text", "lost", "read_outcome", "refresh", "wait_text"]
+__all__ = ["FINISHED", "RunOutcome", "applied", "error_text", "lost", "read_outcome", "refresh", "wait_text"]
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 
@@ -43,18 +43,18 @@ _MAX_READS = 32
 
 
 @dataclass
-class Outcome:
+class RunOutcome:
     """The state of a run, without the cost and attempts that a fork shares with its origin."""
 
     state: RunState
     result: RunResult
-    cost: Usage
-    charged: Usage
+    cost: Amount
+    charged: Amount
     attempts: int
     output: bytes | None = field(repr=False)
 
 
-async def read_outcome(client: ClientPort, run_id: str) -> Outcome:
+async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
     shared: list[Cost] = [FREE, FREE]
     attempts = 0
@@ -70,11 +70,11 @@ async def read_outcome(client: ClientPort, run_id: str) -> Outcome:
     if state.may_have_actions:
         add_actions(result, await outputs.actions())
     output = (await outputs.fetch((last,)))[last] if result.success else None
-    cost, charged = Usage.of(state.cost) - Usage.of(shared[0]), Usage.of(state.charged) - Usage.of(shared[1])
-    return Outcome(state, result, cost, charged, attempts + len(state.proposed), output)
+    cost, charged = Amount.of(state.cost) - Amount.of(shared[0]), Amount.of(state.charged) - Amount.of(shared[1])
+    return RunOutcome(state, result, cost, charged, attempts + len(state.proposed), output)
 
 
-def _entry_with(entry: Entry, outcome: Outcome) -> Entry:
+def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     state, result = outcome.state, outcome.result
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     waits = state.parked or () if state.finished is None else ()
@@ -98,7 +98,7 @@ def _entry_with(entry: Entry, outcome: Outcome) -> Entry:
     )
 
 
-def applied(run: Entry, outcome: Outcome, head: Head, entry: Entry, *, is_blocked: bool = False, **overrides: object) -> Entry | None:
+def applied(run: Entry, outcome: RunOutcome, head: Head, entry: Entry, *, is_blocked: bool = False, **overrides: object) -> Entry | None:
     """Return a row with the outcome of its run, unless the row reflects something newer.
 
     Args:

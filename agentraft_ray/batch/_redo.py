@@ -16,7 +16,7 @@ from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.forking import first_step_to_run
 from agentraft_ray._runtime.run_log import is_partial
 from agentraft_ray.batch._limits import RowBudget
-from agentraft_ray.batch._outcomes import Outcome, applied, read_outcome
+from agentraft_ray.batch._outcomes import RunOutcome, applied, read_outcome
 from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._table import BatchTable, Entry, Head
 from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
@@ -49,7 +49,7 @@ async def apply_redo(coordinator: CoordinatorPort, table: BatchTable, entry: Ent
     return await table.update(entry.position, lambda _, now: replace(now, redo=None) if now.generation == entry.generation else None)
 
 
-async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: Outcome) -> Entry:
+async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: RunOutcome) -> Entry:
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
     run_id, new_id = table.run_id(entry), table.run_id(entry, next_generation=True)

@@ -33,14 +33,14 @@ from agentraft_ray.taxonomy import Cost
 __all__ = [
     "CHUNK_ROWS",
     "NOTHING",
+    "Amount",
+    "BatchSettings",
     "BatchTable",
     "Change",
     "Entry",
     "Head",
     "Redo",
-    "Settings",
     "Transaction",
-    "Usage",
     "batch_names",
     "checked_settings",
 ]
@@ -56,7 +56,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
 
 
-class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An amount in integers, so that sums stay exact. `unpriced` counts unknown prices."""
 
     tokens: int = 0
@@ -65,7 +65,7 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     unpriced: int = 0
 
     @classmethod
-    def of(cls, cost: Cost) -> Usage:
+    def of(cls, cost: Cost) -> Amount:
         return cls(cost.tokens, round(cost.usd_at_least * _NANO), round(cost.seconds * 1000), int(cost.usd is None))
 
     @property
@@ -75,38 +75,38 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def cost(self) -> Cost:
         return Cost.of(self.tokens, None if self.unpriced else self.usd, self.milliseconds / 1000, self.usd)
 
-    def __add__(self, other: Usage) -> Usage:
+    def __add__(self, other: Amount) -> Amount:
         return self._with(other, int.__add__)
 
-    def __sub__(self, other: Usage) -> Usage:
+    def __sub__(self, other: Amount) -> Amount:
         return self._with(other, lambda own, part: max(0, own - part))
 
-    def __or__(self, other: Usage) -> Usage:
+    def __or__(self, other: Amount) -> Amount:
         """Return the larger amount of each resource."""
         return self._with(other, max)
 
-    def _with(self, other: Usage, combine: Callable[[int, int], int]) -> Usage:
-        return Usage(*map(combine, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+    def _with(self, other: Amount, combine: Callable[[int, int], int]) -> Amount:
+        return Amount(*map(combine, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
 
 
-NOTHING = Usage()
+NOTHING = Amount()
 
 
-class Settings(msgspec.Struct, frozen=True):
+class BatchSettings(msgspec.Struct, frozen=True):
     """The stored arguments of `Coordinator.batch`."""
 
     id_column: str | None = None
     goal: str | None = None
     budget_tokens: int | None = None
     budget_usd: float | None = None
-    reserve: Usage = NOTHING
+    reserve: Amount = NOTHING
     max_concurrency: int = 100
     max_failure_rate: float = 0.5
     canary: int = 0
 
 
 def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
-    """Return the fields of `Settings` that were given. Raises InvalidConfig."""
+    """Return the fields of `BatchSettings` that were given. Raises InvalidConfig."""
     rules: dict[str, tuple[str, Callable[[Any], bool]]] = {
         "id_column": ("a column name", lambda value: isinstance(value, str) and value != ""),
         "goal": ("a string", lambda value: isinstance(value, str)),
@@ -126,7 +126,7 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
     if not all(math.isfinite(limit or 0) for limit in (budget.tokens, budget.usd)):
         raise InvalidConfig(f"The budget of a batch must be finite, got {budget!r}. Use Budget() for no limit.")
     tokens = None if budget.tokens is None else int(budget.tokens)
-    return settings | {"budget_tokens": tokens, "budget_usd": budget.usd, "reserve": Usage.of(budget.reserve)}
+    return settings | {"budget_tokens": tokens, "budget_usd": budget.usd, "reserve": Amount.of(budget.reserve)}
 
 
 class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -174,10 +174,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     started_at: int = 0
     log_index: int = 0
     attempts: int = 0
-    cost: Usage = NOTHING
-    charged: Usage = NOTHING
-    limit: Usage = NOTHING
-    earlier: tuple[Usage, Usage, int] | None = None
+    cost: Amount = NOTHING
+    charged: Amount = NOTHING
+    limit: Amount = NOTHING
+    earlier: tuple[Amount, Amount, int] | None = None
     effects: tuple[RowEffect, ...] = ()
     output: bytes | None = None
     needs_decision: bool = False
@@ -186,7 +186,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     redo: Redo | None = None
 
     @property
-    def held(self) -> Usage:
+    def held(self) -> Amount:
         """The part of the budget that is set aside for this row and not spent yet."""
         return self.limit - self.charged
 
@@ -217,7 +217,7 @@ class Head(msgspec.Struct):
     salt: bytes
     created_at: float
     updated_at: float = 0.0
-    settings: Settings = Settings()
+    settings: BatchSettings = BatchSettings()
     pipeline: str = ""
     fingerprint: bytes = b""
     columns: dict[str, str] = {}
@@ -226,14 +226,14 @@ class Head(msgspec.Struct):
     is_read: bool = True
     counts: dict[RowStatus, int] = msgspec.field(default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0))
     input_changed: int = 0
-    cost: Usage = NOTHING
-    charged: Usage = NOTHING
-    held: Usage = NOTHING
+    cost: Amount = NOTHING
+    charged: Amount = NOTHING
+    held: Amount = NOTHING
     drivers: tuple[str, ...] = ()
     started: tuple[float, int] = (0.0, 0)
     ended: int = 0
     pause: tuple[PauseKind, str] | None = None
-    largest: Usage = NOTHING
+    largest: Amount = NOTHING
     sampled: int = 0
     recent: bytes = b""
     last_failure: str = ""

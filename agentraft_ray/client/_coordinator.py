@@ -16,7 +16,7 @@ from agentraft_ray._runtime.event_loop import EventLoopThread
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.observers import EventHook, EventSink
 from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray._runtime.window import OnWaiting, Window, undecided
+from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._table import checked_settings
@@ -382,10 +382,12 @@ class Coordinator:
         await self.close()
 
 
-def window_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> Window:
+def window_of(coordinator: Coordinator, max_concurrency: int | None, on_change: Callable[[], None] = lambda: None) -> RunWindow:
     """Return a window for runs of this coordinator."""
     store, call = coordinator.client.store, coordinator.connection.call
-    return Window(functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change)
+    return RunWindow(
+        functools.partial(follow_item, coordinator), lambda run_ids: call(undecided(store, run_ids)), max_concurrency, on_change
+    )
 
 
 async def follow_item(coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None) -> RunResult:
