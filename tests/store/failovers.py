@@ -116,7 +116,8 @@ async def campaign(group: Group, failovers: int, concurrency: int, *options: str
         failing_over = asyncio.create_task(fail_over())
         await asyncio.gather(failing_over, *(keep_running() for _ in range(concurrency)))
     store = RedisCheckpointStore(group.primary.url)
-    report.lost = [run_id for run_id in succeeded if not await _is_intact(Client(store), run_id)]
+    intact = await asyncio.gather(*(_is_intact(Client(store), run_id) for run_id in succeeded))
+    report.lost = [run_id for run_id, is_intact in zip(succeeded, intact, strict=True) if not is_intact]
     report.repeated_steps = calls.total() - len(calls)
     await store.close()
     return report
