@@ -28,10 +28,10 @@ def task(number: int) -> Task:
 async def read(ctx: StepContext) -> str:
     """Make three recorded calls."""
 
-    async def page(number: int) -> str:
-        return str(ctx.task.inputs["document"][: 2_000 + number])
+    async def strip(text: str) -> str:
+        return text.strip()
 
-    return [await ctx.call(page, number) for number in range(3)][-1]
+    return [await ctx.call(strip, ctx.task.inputs["document"][: 2_000 + number]) for number in range(3)][-1]
 
 
 def draft(ctx: StepContext) -> str:
