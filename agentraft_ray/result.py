@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -9,6 +10,7 @@ from functools import partial
 from typing import Any, Literal, Protocol
 
 from agentraft_ray import errors
+from agentraft_ray._display import cost_text, html_facts, html_table
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
 from agentraft_ray._protocol.state import REOPENED, RunState
@@ -39,6 +41,7 @@ _MAX_RESULT_STEPS = 10_000  # the result of a longer pipeline reads its steps fr
 RunStatusName = Literal["succeeded", "failed", "cancelled", "waiting", "running"]
 
 _MAX_NAMED_EFFECTS = 3
+_MAX_HTML_ROWS = 20
 
 
 class StepRun:
@@ -220,6 +223,19 @@ class RunResult:
             "elapsed_ms": round(self.elapsed_ms, 1),
             "cost": _cost(self.cost),
         }
+
+    def _repr_html_(self) -> str:
+        """Return the outcome, the first steps and the first actions as tables for a notebook."""
+        facts = [("run", self.run_id), ("status", self.status), ("output", self.output), ("error", self.error)]
+        facts += [("waiting for", "\n".join(self.waiting_for)), ("cost", cost_text(self.cost))]
+        first = itertools.islice(self.steps, _MAX_HTML_ROWS)
+        steps = [(step.name, step.status, step.attempts, cost_text(step.cost), step.error) for step in first]
+        title = f"{self.verified_count:,} of {self.steps_total:,} steps verified"
+        tables = [html_facts(facts), html_table(("step", "status", "attempts", "cost", "error"), steps, title)]
+        for name, actions in (("Effects", self.effects), ("Blocked calls", self.blocked)):
+            rows = [(action.name, action.step, dict(action.arguments), action.status) for action in actions[:_MAX_HTML_ROWS]]
+            tables.append(html_table(("name", "step", "arguments", "status"), rows, f"{name}: {len(actions):,}"))
+        return "".join(tables)
 
     @property
     def _error_class(self) -> type[errors.AgentRaftError]:

@@ -17,9 +17,10 @@ import click
 from agentraft_ray._cli.options import Command, RunOptions, by_option, client_of, json_option, pair, run_options, store_options
 from agentraft_ray._cli.output import APPROVAL, FAILED, INTERRUPTED, OK, STOPPED, SUSPENDED, Printer, ago, count, only_results_on_stdout
 from agentraft_ray._cli.run import cluster_of, work_of
+from agentraft_ray._display import cost_text
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
-from agentraft_ray.batch._display import cost_text, progress_text
+from agentraft_ray.batch._display import progress_text
 from agentraft_ray.cluster._progress import ProgressLine
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 

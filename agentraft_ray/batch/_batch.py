@@ -20,6 +20,7 @@ from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
+from agentraft_ray.batch._display import batch_html
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
@@ -49,6 +50,7 @@ Params = ParamSpec("Params")
 
 _MAX_DRIVERS = 8  # leases that are checked to tell whether a batch is running
 _MAX_DECISIONS = 32  # concurrent approvals or cancellations
+_NOTEBOOK_ROWS = 10
 _CANCEL_TRIES = 5
 _CANCEL_RETRY_S = 0.2
 _CHANGEABLE: tuple[RowStatus, ...] = ("running", "waiting", "failed", "cancelled")
@@ -800,6 +802,17 @@ class Batch:
 
     def __repr__(self) -> str:
         return f"Batch({self.name!r})"
+
+    def _repr_html_(self) -> str | None:
+        """Return tables for a notebook, or None, for the plain text, if the batch has not run or cannot be read."""
+
+        async def read() -> str:
+            return batch_html(await self.aio.status(), await self.aio.causes(), await self.aio.rows(limit=_NOTEBOOK_ROWS, refresh=False))
+
+        try:
+            return self._connection.block_on(read(), may_block_loop=True)
+        except AgentRaftError:
+            return None
 
     run = _blocking(AsyncBatch.run)
     process = _blocking(AsyncBatch.process)

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from agentraft_ray.batch._results import BatchStatus
-from agentraft_ray.taxonomy import Cost
+from collections.abc import Mapping, Sequence
 
-__all__ = ["cost_text", "progress_text"]
+from agentraft_ray._display import cost_text, html_table
+from agentraft_ray.batch._results import BatchRow, BatchStatus
+
+__all__ = ["batch_html", "progress_text"]
 
 _BAR_CHARS = 12
-
-
-def cost_text(cost: Cost) -> str:
-    """Return the tokens and dollars of a cost.
-
-    >>> [cost_text(cost) for cost in (Cost.of(1200, 0.0031), Cost.of(5, None), Cost.of(0, 12.5))]
-    ['$0.0031, 1,200 tokens', '5 tokens, price unknown', '$12.50']
-    """
-    usd = f"${cost.usd_at_least:,.{2 if cost.usd_at_least >= 1 or not cost.usd_at_least else 4}f}"
-    tokens = f"{cost.tokens:,} tokens"
-    if cost.usd is None:
-        return f"at least {usd}, {tokens}" if cost.usd_at_least else f"{tokens}, price unknown"
-    return f"{usd}, {tokens}" if cost.tokens else usd
+_MAX_CAUSES = 10
 
 
 def progress_text(status: BatchStatus) -> str:
@@ -37,6 +27,19 @@ def progress_text(status: BatchStatus) -> str:
     if status.state == "running":
         parts += [f"{status.running:,} running", f"{status.rows_per_s:,.1f} rows/s"]
     return ", ".join(parts)
+
+
+def batch_html(status: BatchStatus, causes: Mapping[str, int], rows: Sequence[BatchRow]) -> str:
+    """Return the status, the most frequent causes and some rows as HTML tables."""
+    cells = [
+        (row.position, row.id, row.status, row.output if row.status == "succeeded" else row.reason, row.attempts, cost_text(row.cost))
+        for row in rows
+    ]
+    return (
+        status._repr_html_()
+        + html_table(("cause", "rows"), list(causes.items())[:_MAX_CAUSES], "Why rows have not succeeded")
+        + html_table(("position", "id", "status", "output or reason", "attempts", "cost"), cells, "First rows; to_pandas() returns all")
+    )
 
 
 def _duration_text(seconds: float) -> str:

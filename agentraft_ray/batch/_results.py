@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, NamedTuple, get_args
 
+from agentraft_ray._display import cost_text, html_facts
 from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import CallStatus
@@ -132,6 +133,21 @@ class BatchStatus:
     def to_dict(self) -> dict[str, Any]:
         """Return the status as plain data for JSON."""
         return asdict(self) | {"cost": _cost_dict(self.cost), "done": self.done}
+
+    def _repr_html_(self) -> str:
+        counts = [(name, f"{number:,}") for name in ROW_STATUSES if (number := getattr(self, name))]
+        ended = f"{self.done:,} of {'an unknown number' if self.total is None else format(self.total, ',')}"
+        return html_facts(
+            [
+                ("batch", self.name),
+                ("state", self.state),
+                ("reason", self.reason),
+                ("rows ended", ended),
+                *counts,
+                ("cost", cost_text(self.cost)),
+                ("time left", None if self.eta_s is None else f"about {self.eta_s:,.0f} s"),
+            ]
+        )
 
 
 def _cost_dict(cost: Cost) -> dict[str, Any]:

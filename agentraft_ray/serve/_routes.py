@@ -45,7 +45,7 @@ from agentraft_ray.serve._services import BreakerView, Services
 from agentraft_ray.serve._verifiers import CasePage, MeasuredScore, doubtful, label, measured_scores
 from agentraft_ray.verifier.calibration import Calibration
 
-__all__ = ["run_router", "store_router", "stream_router"]
+__all__ = ["IdempotencyKey", "InTurn", "Operator", "Reader", "Serving", "key_id", "notify", "run_router", "store_router", "stream_router"]
 
 _HEARTBEAT_S = 15.0  # keeps proxies from closing a silent event stream
 
@@ -111,7 +111,7 @@ async def _decider(run_id: RunPath, services: Serving, who: Operator) -> Princip
     return who
 
 
-async def _notify(services: Services, run_id: str) -> None:
+async def notify(services: Services, run_id: str) -> None:
     """Resume a run that has received a command and has no owner. A child run continues only when its ancestors do, so check them too."""
     for one in (run_id, *await services.client.ancestors(run_id)):
         await services.host.look(one)
@@ -315,7 +315,7 @@ async def approve_step(
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     command_id = key_id(who, idempotency_key, "approve", run_id)
     missing = await approve(services.client, services.approvers, run_id, decision.step, command_id=command_id, **words)
-    await _notify(services, run_id)
+    await notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
 
@@ -324,7 +324,7 @@ async def deny_step(run_id: RunPath, decision: Decision, services: Serving, who:
     """Refuse it: the output is discarded and the step tries again, within its retries; refusing to start a step ends the run."""
     words = {"by": who.name, "note": decision.note, "digest": decision.digest or ""}
     await services.client.deny(run_id, decision.step, command_id=key_id(who, idempotency_key, "deny", run_id), **words)
-    await _notify(services, run_id)
+    await notify(services, run_id)
     return Done(run_id=run_id)
 
 
@@ -336,7 +336,7 @@ async def answer_question(
     counts; if several reviewers must decide, the first answer that enough of them give. The rules of the run that asks apply."""
     command_id = key_id(who, idempotency_key, "answer", run_id)
     missing = await answer(services.client, services.approvers, run_id, said.answer, question=said.question, who=who, command_id=command_id)
-    await _notify(services, run_id)
+    await notify(services, run_id)
     return Done(run_id=run_id, missing=missing)
 
 
@@ -355,7 +355,7 @@ async def cancel_run(run_id: RunPath, services: Serving, who: Decider, idempoten
     command_id = key_id(who, idempotency_key, "cancel", run_id)
     is_ended = await services.client.cancel(run_id, by=who.name, command_id=command_id)
     if not is_ended:
-        await _notify(services, run_id)
+        await notify(services, run_id)
     return Done(run_id=run_id, is_ended=is_ended)
 
 

@@ -12,6 +12,7 @@ from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
     AgentRaftError,
+    BatchNotFound,
     ErrorType,
     FingerprintMismatch,
     InvalidConfig,
@@ -52,6 +53,7 @@ PROBLEM_JSON = "application/problem+json"
 
 _KINDS: tuple[tuple[type[AgentRaftError], int, str], ...] = (
     (RunNotFound, 404, "run-not-found"),
+    (BatchNotFound, 404, "batch-not-found"),
     (RunExpired, 410, "run-expired"),
     (RunIdConflict, 409, "run-id-conflict"),
     (FingerprintMismatch, 409, "pipeline-changed"),

@@ -30,6 +30,7 @@ PACKAGE = ROOT / "agentraft_ray"
 _LEAVES = frozenset(
     {
         "blocking",
+        "display",
         "errors",
         "exports",
         "extras",
@@ -53,6 +54,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
     "errors": frozenset({"taxonomy"}),
     "trace": frozenset({"taxonomy"}),
+    "display": frozenset({"taxonomy"}),
     "tracebacks": frozenset(),
     "outages": frozenset({"taxonomy"}),
     "identity": frozenset({"errors"}),

@@ -5,7 +5,7 @@ import { clock, h, money, number, percent, replace, toast } from "./dom.js";
 
 const AGAIN_MS = 3000;
 
-async function keepReading(path, signal, draw) {
+export async function keepReading(path, signal, draw) {
   while (!signal.aborted) {
     try {
       draw(await get(path, signal));
@@ -49,7 +49,7 @@ function share(part, whole) {
 }
 
 // On a phone every row is a card, and each cell has its name.
-function table(names, rows) {
+export function table(names, rows) {
   return h("div", { class: "scroll" }, h("table", { class: "board" },
     h("thead", {}, h("tr", {}, names.map((name) => h("th", { scope: "col" }, name)))),
     h("tbody", {}, rows.map(([first, ...rest]) => h("tr", {}, h("th", { scope: "row" }, first),

@@ -1,6 +1,7 @@
 // The frame: the current page, the signed-in client, light or dark, keys. One page at a time, each with a signal that ends its work.
 
 import { findToken, get, Problem, session } from "./api.js";
+import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, verifiersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
@@ -18,13 +19,15 @@ async function show() {
   const { signal } = shown;
   const [, page = "", id = "", step = "", attempt] = location.hash.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
-    const isHere = anchor.dataset.page === (page === "" || page === "run" ? "runs" : page);
+    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches" }[page] ?? page);
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
   }
   document.title = "AgentRaft";
   try {
     if (page === "run") await runPage(main, signal, decodeURIComponent(id), decodeURIComponent(step), attempt);
+    else if (page === "batches") await batchesPage(main, signal);
+    else if (page === "batch") await batchPage(main, signal, decodeURIComponent(id));
     else if (page === "verifiers") await verifiersPage(main, signal);
     else if (page === "breakers") await breakersPage(main, signal);
     else if (page === "review") await reviewPage(main, signal);
@@ -78,7 +81,7 @@ document.getElementById("theme").addEventListener("click", () => {
   theme(isDark ? "light" : "dark");
 });
 
-const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["v", "verifiers"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
+const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["v", "verifiers"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
 
 function showKeys() {
   ask("Keys", [h("dl", { class: "facts" }, KEYS.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
@@ -90,6 +93,7 @@ document.addEventListener("keydown", (event) => {
   const actions = {
     "/": () => document.getElementById("search")?.focus(),
     g: () => { location.hash = "#/"; },
+    t: () => { location.hash = "#/batches"; },
     v: () => { location.hash = "#/verifiers"; },
     b: () => { location.hash = "#/breakers"; },
     r: () => { location.hash = "#/review"; },

@@ -1,0 +1,233 @@
+"""The routes under ``/v1/batches``. An action on a row obeys the rules for the same action on its run."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from typing import Annotated
+
+from fastapi import APIRouter, Depends, Path, Query
+from pydantic import BaseModel, ConfigDict, Field
+
+from agentraft_ray.batch import BatchState, PauseKind, RowFilter, RowStatus
+from agentraft_ray.batch._table import Entry
+from agentraft_ray.errors import AgentRaftError, StoreError
+from agentraft_ray.serve._auth import Principal, approve, refuse_pipeline
+from agentraft_ray.serve._batch_pages import BatchPages, CausePage, CostView, RowPage, RowSort
+from agentraft_ray.serve._routes import IdempotencyKey, InTurn, Operator, Reader, Serving, key_id, notify
+from agentraft_ray.serve._schemas import Refusal, problems
+from agentraft_ray.serve._services import Services
+
+__all__ = ["batch_router"]
+
+_MAX_POSITION = 10_000_000_000
+_MAX_ROWS = 200  # of a page, and of one request for an action
+_MAX_CAUSE_CHARS = 1_000
+
+Position = Annotated[int, Field(ge=0, le=_MAX_POSITION, strict=True)]
+
+batch_router = APIRouter(prefix="/v1/batches", tags=["batches"])
+
+
+class BatchView(BaseModel):
+    """The progress of a batch. The fields are those of `BatchStatus`."""
+
+    name: str
+    pipeline: str
+    state: BatchState
+    pause_kind: PauseKind | None
+    reason: str
+    total: int | None
+    done: int
+    pending: int
+    running: int
+    waiting: int
+    succeeded: int
+    failed: int
+    cancelled: int
+    input_changed: int
+    cost: CostView
+    budget_tokens: int | None
+    budget_usd: float | None
+    rows_per_s: float
+    eta_s: float | None
+    created_at: float
+    updated_at: float
+
+
+class RowSelection(BaseModel):
+    """The rows for an action, which must match every given field. At least one of `positions`, `status` and `cause` is required."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    positions: list[Position] | None = Field(None, max_length=_MAX_ROWS)
+    status: list[RowStatus] | None = Field(None, max_length=10)
+    cause: str | None = Field(None, max_length=_MAX_CAUSE_CHARS)
+    start: Position = Field(0, description="`next` of the previous response")
+
+
+class RowApproval(RowSelection):
+    """The rows to approve."""
+
+    digests: list[Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]] | None = Field(
+        None, max_length=_MAX_ROWS, description="if given, an output is approved only if it has one of these digests"
+    )
+    note: str = Field("", max_length=2_000)
+
+
+class SkippedRow(BaseModel):
+    """A selected row that was not changed, and why."""
+
+    position: int
+    reason: str
+
+
+class RowsChanged(BaseModel):
+    """The result of an action on up to 200 rows. Unless `next` is null, repeat the request with it as `start`."""
+
+    rows: int
+    skipped: list[SkippedRow]
+    next: int | None
+
+
+def _batch(name: Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", examples=["november"])], services: Serving) -> BatchPages:
+    return BatchPages(services.client, name)
+
+
+NamedBatch = Annotated[BatchPages, Depends(_batch)]
+
+
+@batch_router.get("", response_model=list[BatchView], responses=problems())
+async def list_batches(services: Serving, _: Reader) -> list[BatchView]:
+    """Return the counters of all batches, newest first."""
+    return [BatchView(**status.to_dict()) for status in await services.client.batches()]
+
+
+@batch_router.get("/{name}", response_model=BatchView, responses=problems(404))
+async def get_batch(
+    who: Reader,
+    batch: NamedBatch,
+    services: Serving,
+    refresh: Annotated[bool, Query(description="first check the runs of the rows that have not succeeded, which takes longer")] = False,
+) -> BatchView:
+    """Return the progress, cost and estimated time left of a batch."""
+    if not refresh:
+        return BatchView(**(await batch.status(refresh=False)).to_dict())
+    async with services.heavy.one(who.name):
+        return BatchView(**(await batch.status()).to_dict())
+
+
+@batch_router.get("/{name}/causes", response_model=CausePage, responses=problems(404))
+async def get_batch_causes(_: InTurn, batch: NamedBatch) -> CausePage:
+    """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
+    return await batch.cause_page()
+
+
+@batch_router.get("/{name}/rows", response_model=RowPage, responses=problems(404))
+async def list_batch_rows(
+    _: InTurn,
+    batch: NamedBatch,
+    status: Annotated[list[RowStatus] | None, Query()] = None,
+    cause: Annotated[str | None, Query(max_length=_MAX_CAUSE_CHARS)] = None,
+    row_id: Annotated[str | None, Query(alias="id", max_length=2_000, description="the exact id of a row")] = None,
+    sort: Annotated[RowSort, Query(description="any order but ascending `position` reads all selected rows")] = "position",
+    descending: bool = False,
+    after: Annotated[int | None, Query(ge=0, le=_MAX_POSITION, description="`next` of the previous page")] = None,
+    limit: Annotated[int, Query(ge=1, le=_MAX_ROWS)] = 50,
+) -> RowPage:
+    """Return a page of rows with their inputs and outputs. A row that changes between two requests may move to another page."""
+    filters = RowFilter(status=status or None, cause=cause, ids=None if row_id is None else [row_id])
+    return await batch.row_page(filters, sort, descending=descending, after=after, limit=limit)
+
+
+@batch_router.post("/{name}/retry", status_code=202, response_model=RowsChanged, responses=problems(404))
+async def retry_batch_rows(who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving) -> RowsChanged:
+    """Queue failed, cancelled and waiting rows to run again. An output or question that waits for a human is discarded.
+
+    The process that is running the batch starts them within its limits. If there is none, the next `agentraft batch run` does.
+    """
+    positions: list[int] = []
+
+    async def collect(entry: Entry, run_id: str | None) -> str | None:
+        if run_id is None and entry.status == "failed":
+            return "The row is invalid. Correct the input, and run the batch again."
+        positions.append(entry.position)
+        return None
+
+    among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
+    result = await _for_each(services, who, batch, selection, among, collect)
+    await batch.retry(by=who.name, positions=positions, status=among)
+    return result
+
+
+@batch_router.post("/{name}/cancel", status_code=202, response_model=RowsChanged, responses=problems(404))
+async def cancel_batch_rows(who: Operator, batch: NamedBatch, selection: RowSelection, services: Serving) -> RowsChanged:
+    """Cancel rows that have not ended. Rows of the input that the batch has not read yet are not affected."""
+    runs: dict[int, str | None] = {}
+
+    async def collect(entry: Entry, run_id: str | None) -> None:
+        runs[entry.position] = None if entry.status == "pending" else run_id
+
+    result = await _for_each(services, who, batch, selection, ("pending", "running", "waiting"), collect)
+    result.rows = await batch.cancel(by=who.name, positions=list(runs))
+    for run_id in filter(None, runs.values()):
+        if not await services.client.has_ended(run_id):
+            await notify(services, run_id)
+    return result
+
+
+@batch_router.post("/{name}/approve", status_code=202, response_model=RowsChanged, responses=problems(404))
+async def approve_batch_rows(
+    who: Operator, batch: NamedBatch, selection: RowApproval, services: Serving, idempotency_key: IdempotencyKey = None
+) -> RowsChanged:
+    """Approve the outputs and step starts that rows wait for, under the server's rules for approvers. Questions are not answered."""
+    client = services.client
+
+    async def approve_row(_: Entry, run_id: str | None) -> str | None:
+        run = None if run_id is None else await client.view(run_id, steps_count=0)
+        waits = [] if run is None else [wait for wait in (*run.waits, *run.child_waits) if wait.about != "question"]
+        if not waits:
+            return "The row waits for no approval."
+        waits = [wait for wait in waits if selection.digests is None or not wait.digest or wait.digest in selection.digests]
+        if not waits:
+            return "The output that waits is not the one that was displayed."
+        missing = 0
+        for wait in waits:
+            refuse_pipeline(who, (await client.summary(wait.run_id)).pipeline)
+            command_id = key_id(who, idempotency_key, "approve", wait.run_id, wait.step)
+            details = {"by": who.name, "note": selection.note, "digest": wait.digest, "command_id": command_id}
+            missing = max(missing, await approve(client, services.approvers, wait.run_id, wait.step, **details))
+            await notify(services, wait.run_id)
+        return f"Your approval was recorded, and {missing} more must approve." if missing else None
+
+    return await _for_each(services, who, batch, selection, ("waiting", "failed"), approve_row)
+
+
+async def _for_each(
+    services: Services,
+    who: Principal,
+    batch: BatchPages,
+    selection: RowSelection,
+    among: Collection[RowStatus],
+    act: Callable[[Entry, str | None], Awaitable[str | None]],
+) -> RowsChanged:
+    """Call `act` with each selected row that the client may decide about. It returns the reason for skipping the row, or None."""
+    filters = RowFilter(positions=selection.positions, status=selection.status, cause=selection.cause)
+    if all(value is None for value in filters.values()):
+        raise Refusal(422, "invalid", "The request must select rows with positions, status or cause.")
+    refuse_pipeline(who, (await batch.status(refresh=False)).pipeline)
+    skipped = []
+    async with services.heavy.one(who.name):
+        rows = await batch.selection(filters, among, selection.start, _MAX_ROWS + 1)
+        for entry, run_id in rows[:_MAX_ROWS]:
+            try:
+                if who.pipelines and run_id is not None:  # an earlier pipeline of the batch may have had another name
+                    refuse_pipeline(who, (await services.client.summary(run_id)).pipeline)
+                reason = await act(entry, run_id)
+            except StoreError:
+                raise
+            except (AgentRaftError, Refusal) as error:
+                reason = str(error)
+            if reason is not None:
+                skipped.append(SkippedRow(position=entry.position, reason=reason))
+    following = rows[_MAX_ROWS][0].position if len(rows) > _MAX_ROWS else None
+    return RowsChanged(rows=len(rows[:_MAX_ROWS]) - len(skipped), skipped=skipped, next=following)

@@ -1,0 +1,329 @@
+// The list of batches, and the page of one batch. The server sorts and pages the rows, so the size of a batch does not matter here.
+
+import { get, pause, post, session } from "./api.js";
+import { keepReading, table } from "./boards.js";
+import { ago, ask, badge, count, duration, field, h, keepingFocus, number, replace, runLink, toast } from "./dom.js";
+
+const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
+const PAGE_ROWS = 50;
+const MAX_SELECTED = 200; // the server's limit for one request
+const POLL_MS = 2000;
+const IDLE_FACTOR = 10; // rows and causes are read again after ten times the duration of the last read
+const COLLAPSED_CHARS = 160;
+const COLLAPSED_FIELDS = 4;
+const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
+const ACTIONS = {
+  retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
+  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows wait for are approved. This page may show only the beginning of an output. Questions are not answered." },
+  cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
+};
+
+export async function batchesPage(main, signal) {
+  const board = h("div");
+  replace(main, h("section", { class: "card batches", "aria-label": "Batches" }, h("h1", {}, "Batches"), board));
+  await keepReading("/v1/batches", signal, (batches) => keepingFocus(board, () => replace(board, batches.length ? table(
+    ["batch", "pipeline", "state", "progress", "rows", "failed", "waiting", "cost", "updated"],
+    batches.map((one) => [
+      h("a", { href: `#/batch/${one.name}`, "data-key": one.name }, one.name), one.pipeline, badge(one.state), meter(one), doneOf(one),
+      number(one.failed), number(one.waiting), costOf(one.cost), `${ago(one.updated_at)} ago`,
+    ])) : h("p", { class: "empty" }, "No batches yet. Start one with ", h("code", {}, "agentraft batch run"), "."))));
+}
+
+export async function batchPage(main, signal, name) {
+  const path = `/v1/batches/${encodeURIComponent(name)}`;
+  await new BatchPage(main, signal, path, await get(path, signal)).follow();
+}
+
+class BatchPage {
+  constructor(main, signal, path, batch) {
+    Object.assign(this, { signal, path, batch });
+    this.filter = { status: null, cause: null, id: "" };
+    this.order = { sort: "position", descending: false };
+    this.cursors = []; // `after` of each page but the first
+    this.page = { rows: [], next: null };
+    this.groups = { causes: [], other_rows: 0 };
+    this.selected = new Map(); // position -> the row as it was displayed when it was selected
+    this.selectsAll = false; // every row that matches the filter, on all pages
+    this.expanded = new Set();
+    this.isActing = false;
+    this.head = h("section", { class: "card", "aria-label": "Progress" });
+    this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes", hidden: true });
+    this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
+    this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
+      Object.entries(SORTS).flatMap(([sort, label]) => ["ascending", "descending"].map((way) => h("option", { value: `${sort} ${way}` }, `${sort === "position" ? sort : label}, ${way}`))));
+    this.search = h("input", { type: "search", id: "search", placeholder: "exact id", "aria-label": "Find a row by its id", onchange: () => this.show({ id: this.search.value }) });
+    this.tools = h("div", { class: "row selection" });
+    this.rows = h("div", { class: "scroll", id: "rows" });
+    this.pager = h("div", { class: "row end" });
+    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.causes,
+      h("section", { class: "card", "aria-label": "Rows" }, h("div", { class: "filters" }, this.chips, this.sorter, this.search), this.tools, this.rows, this.pager));
+    document.title = `${batch.name} · AgentRaft`;
+    this.drawHead();
+  }
+
+  async follow() {
+    await this.readRows();
+    let dueAt = 0;
+    let shownAt = this.batch.updated_at;
+    while (!this.signal.aborted) {
+      const startedAt = performance.now();
+      const isDue = startedAt >= dueAt && !this.isActing;
+      try {
+        this.batch = await get(`${this.path}?refresh=${isDue}`, this.signal);
+        this.drawHead();
+        if (isDue && (!dueAt || this.batch.updated_at !== shownAt)) await this.readCauses();
+        if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
+          shownAt = this.batch.updated_at;
+          await this.readRows({ isQuiet: true });
+        }
+        if (isDue) dueAt = performance.now() + IDLE_FACTOR * (performance.now() - startedAt);
+      } catch (error) {
+        if (this.signal.aborted) return;
+        if (error.status === 401 || error.status === 404) throw error;
+        toast(error.message, "bad");
+      }
+      await pause(POLL_MS, this.signal);
+    }
+  }
+
+  async readCauses() {
+    this.groups = await get(`${this.path}/causes`, this.signal);
+    this.drawCauses();
+  }
+
+  async readRows({ isQuiet = false } = {}) {
+    this.reading?.abort();
+    const reading = this.reading = new AbortController();
+    const signal = AbortSignal.any([this.signal, reading.signal]);
+    const given = { ...this.filter, id: this.filter.id || null, ...this.order, after: this.cursors.at(-1) ?? null, limit: PAGE_ROWS };
+    if (!isQuiet) this.rows.setAttribute("aria-busy", "true");
+    try {
+      this.page = await get(`${this.path}/rows?${new URLSearchParams(Object.entries(given).filter(([, value]) => value !== null))}`, signal);
+    } catch (error) {
+      if (signal.aborted) return;
+      toast(error.message, "bad");
+    }
+    this.reading = null;
+    this.rows.removeAttribute("aria-busy");
+    this.drawRows();
+  }
+
+  show(filter) {
+    Object.assign(this.filter, filter);
+    this.cursors = [];
+    this.clearSelection();
+    this.drawHead();
+    this.drawCauses();
+    this.readRows();
+  }
+
+  sortBy(sort, way) {
+    this.order = { sort, descending: way === "descending" };
+    this.sorter.value = `${sort} ${way}`;
+    this.cursors = [];
+    this.readRows();
+  }
+
+  clearSelection() {
+    this.selected.clear();
+    this.selectsAll = false;
+    this.drawTools();
+  }
+
+  // The number of rows that match the filter, or null if it is unknown.
+  get matching() {
+    const { status, cause, id } = this.filter;
+    if (id) return null;
+    if (cause !== null) return this.groups.causes.find((one) => one.status === status && one.cause === cause)?.rows ?? null;
+    return status ? this.batch[status] : this.batch.total;
+  }
+
+  drawHead() {
+    const { batch } = this;
+    const budget = [batch.budget_usd !== null && `$${number(batch.budget_usd, 4)}`, batch.budget_tokens !== null && count(batch.budget_tokens, "token")];
+    const facts = [
+      ["Rows ended", doneOf(batch)], ["Time left", batch.eta_s !== null && `about ${duration(batch.eta_s)}`],
+      ["Rate", batch.state === "running" && `${number(batch.rows_per_s, 1)} rows/s`], ["Cost", dollars(batch.cost)], ["Tokens", number(batch.cost.tokens)],
+      ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Pipeline", batch.pipeline],
+    ];
+    const isIdle = batch.state === "paused" || batch.state === "interrupted";
+    replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state)), meter(batch),
+      h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
+      isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),
+        "To continue, run its program again, or ", h("code", {}, `agentraft batch run PIPELINE [INPUT] --name ${batch.name}`), "."));
+    keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {
+      type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
+      onclick: () => this.show({ status: status === this.filter.status && this.filter.cause === null ? null : status, cause: null }),
+    }, `${number(batch[status])} ${status}`))));
+  }
+
+  drawCauses() {
+    const { causes, other_rows: others } = this.groups;
+    const item = ({ status, cause, rows, example }) => {
+      const isShown = status === this.filter.status && cause === this.filter.cause;
+      return h("li", {}, h("button", {
+        type: "button", class: "cause", "data-key": `${status} ${cause}`, "aria-pressed": String(isShown),
+        onclick: () => this.show(isShown ? { status: null, cause: null } : { status, cause }),
+      }, h("strong", { class: "amount" }, number(rows)), badge(status), h("span", { class: "name" }, cause || "unknown"), h("span", { class: "dim example" }, example)));
+    };
+    this.causes.hidden = !causes.length;
+    const scrolled = this.causes.querySelector("ul")?.scrollTop ?? 0;
+    keepingFocus(this.causes, () => replace(this.causes, h("h2", {}, "Why rows have not succeeded"), h("ul", { class: "causes" }, causes.map(item)),
+      others > 0 && h("p", { class: "dim" }, `${count(others, "row")} with other causes`)));
+    this.causes.querySelector("ul").scrollTop = scrolled;
+  }
+
+  drawRows() {
+    const { rows, next } = this.page;
+    const all = h("input", { type: "checkbox", id: "select-page", "aria-label": "Select the rows of this page", onchange: () => this.select(rows, all.checked) });
+    all.checked = rows.every((row) => this.isSelected(row));
+    const header = h("tr", {}, session.may("operate") && h("th", { class: "pick" }, h("label", {}, all, h("span", {}, " Select this page"))), ["position", "id", "status"].map((sort) => this.sortHeader(sort)),
+      h("th", { scope: "col" }, "input"), h("th", { scope: "col" }, "output or reason"), ["attempts", "cost", "seconds"].map((sort) => this.sortHeader(sort)));
+    keepingFocus(this.rows, () => replace(this.rows, rows.length
+      ? h("table", { class: "rows" }, h("thead", {}, header), h("tbody", {}, rows.map((row) => this.row(row))))
+      : h("p", { class: "empty" }, this.filter.status === "pending" ? "The pending rows have not been read from the input yet." : "No rows match.")));
+    const first = this.cursors.length * PAGE_ROWS;
+    const turn = (change) => async () => { if (!this.reading) { change(); await this.readRows(); this.tools.parentElement.scrollIntoView(); } };
+    keepingFocus(this.pager, () => replace(this.pager,
+      rows.length > 0 && h("span", { class: "dim", id: "range" }, `${number(first + 1)} to ${number(first + rows.length)}${this.matching === null ? "" : ` of ${number(this.matching)}`}`),
+      h("button", { type: "button", id: "previous", disabled: !this.cursors.length, onclick: turn(() => this.cursors.pop()) }, "Previous"),
+      h("button", { type: "button", id: "next", disabled: next === null, onclick: turn(() => this.cursors.push(next)) }, "Next")));
+    this.drawTools();
+  }
+
+  sortHeader(sort) {
+    const way = this.order.sort === sort ? (this.order.descending ? "descending" : "ascending") : null;
+    const next = { ascending: "descending", descending: "ascending" }[way] ?? (sort === "position" || sort === "id" ? "ascending" : "descending");
+    return h("th", { scope: "col", class: sort, "aria-sort": way },
+      h("button", { type: "button", class: "plain", id: `sort-${sort}`, onclick: () => this.sortBy(sort, next) }, SORTS[sort], { ascending: " ↑", descending: " ↓" }[way]));
+  }
+
+  row(row) {
+    const label = row.id ?? "no id";
+    const box = h("input", { type: "checkbox", id: `select-${row.position}`, "aria-label": `Select ${label}`, onchange: () => this.select([row], box.checked) });
+    box.checked = this.isSelected(row);
+    const result = [...Object.entries(row.output ?? {}), row.reason && [row.output ? "reason" : "", row.reason], ...row.effects.map((effect) => ["effect", effect])];
+    const cell = (name, ...content) => h("td", { class: name }, content);
+    return h("tr", { "data-position": row.position, class: box.checked ? "is-selected" : null },
+      session.may("operate") && cell("pick", box), cell("position dim", number(row.position)),
+      h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
+      cell("status", badge(row.status), row.input_changed && h("div", { class: "dim" }, "input changed")),
+      cell("given", this.fields(Object.entries(row.inputs ?? {}), `input-${row.position}`)), cell("result", this.fields(result.filter(Boolean), `output-${row.position}`)),
+      cell("attempts", number(row.attempts)), cell("cost", dollars(row.cost), h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
+      cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));
+  }
+
+  fields(all, key) {
+    const isLong = all.length > COLLAPSED_FIELDS || all.some(([, text]) => text.length > COLLAPSED_CHARS);
+    const isOpen = !isLong || this.expanded.has(key);
+    const toggle = () => { if (!this.expanded.delete(key)) this.expanded.add(key); this.drawRows(); };
+    return [
+      (isOpen ? all : all.slice(0, COLLAPSED_FIELDS)).map(([name, text]) => h("div", {}, name && h("bdi", { class: "dim" }, `${name}: `),
+        h("bdi", {}, isOpen || text.length <= COLLAPSED_CHARS ? text : `${text.slice(0, COLLAPSED_CHARS)}…`))),
+      isLong && h("button", { type: "button", class: "plain expand", id: key, "aria-expanded": String(isOpen), onclick: toggle }, isOpen ? "Show less" : "Show more"),
+    ];
+  }
+
+  isSelected(row) {
+    return this.selectsAll || this.selected.has(row.position);
+  }
+
+  select(rows, isChecked) {
+    this.selectsAll = false;
+    for (const row of rows) {
+      if (!isChecked) this.selected.delete(row.position);
+      else if (this.selected.size < MAX_SELECTED) this.selected.set(row.position, row);
+    }
+    if (isChecked && !rows.every((row) => this.isSelected(row))) toast(`At most ${MAX_SELECTED} rows can be selected one by one. Filter by status to select more.`);
+    this.drawRows();
+  }
+
+  // The selected rows to which an action applies.
+  targets(action) {
+    const isUndecided = (row) => action === "approve" && row.digest !== null;
+    return [...this.selected.values()].filter((row) => ACTIONS[action].statuses.includes(row.status) || isUndecided(row));
+  }
+
+  amount(action) {
+    if (!this.selectsAll) return this.targets(action).length;
+    return ACTIONS[action].statuses.includes(this.filter.status) || this.targets(action).length ? this.matching ?? 0 : 0;
+  }
+
+  drawTools() {
+    const size = this.selectsAll ? this.matching ?? 0 : this.selected.size;
+    const offersAll = size > 0 && !this.selectsAll && this.filter.status !== null && this.matching > size;
+    this.tools.hidden = !session.may("operate");
+    keepingFocus(this.tools, () => replace(this.tools, h("span", { class: "dim", id: "selected", role: "status" }, `${number(size)} selected`),
+      offersAll && h("button", { type: "button", class: "plain", id: "select-all", onclick: () => { this.selectsAll = true; this.drawRows(); } }, `Select all ${number(this.matching)}`),
+      size > 0 && h("button", { type: "button", class: "plain", id: "clear", onclick: () => { this.clearSelection(); this.drawRows(); } }, "Clear"),
+      h("span", { class: "grow" }),
+      h("span", { class: "row" }, Object.entries(ACTIONS).map(([action, { label }]) => h("button", {
+        type: "button", id: action, class: action === "cancel" ? "danger" : null, disabled: this.isActing || !this.amount(action), onclick: () => this.act(action),
+      }, label)))));
+  }
+
+  async act(action) {
+    const { label, about } = ACTIONS[action];
+    const targets = this.targets(action);
+    const body = this.selectsAll ? { status: [this.filter.status], cause: this.filter.cause } : { positions: targets.map((row) => row.position) };
+    const amount = count(this.amount(action), "row");
+    const values = await ask(`${label} ${amount}?`, [
+      h("p", {}, about), this.selectsAll && h("p", {}, "This includes the matching rows on other pages, and rows that match by the time they are reached."),
+      action === "approve" && field("Note", h("input", { type: "text", name: "note", maxlength: 2000 })),
+    ].filter(Boolean), { yes: `${label} ${amount}`, no: "Back", danger: action === "cancel" });
+    if (!values) return;
+    if (action === "approve") Object.assign(body, values, this.selectsAll ? {} : { digests: targets.map((row) => row.digest).filter(Boolean) });
+    this.isActing = true;
+    this.drawTools();
+    try {
+      await this.send(action, body);
+      this.batch = await get(`${this.path}?refresh=true`, this.signal);
+      await this.readCauses();
+    } catch (error) {
+      if (!this.signal.aborted) toast(error.message, "bad");
+    }
+    this.isActing = false;
+    this.show({});
+  }
+
+  async send(action, body) {
+    let [changed, skipped, reason] = [0, 0, ""];
+    try {
+      for (let start = 0; start !== null;) {
+        const result = await post(`${this.path}/${action}`, { ...body, start });
+        changed += result.rows;
+        skipped += result.skipped.length;
+        reason ||= result.skipped[0]?.reason ?? "";
+        start = result.next;
+        this.tools.firstChild.textContent = `${number(changed + skipped)} done`;
+      }
+    } finally {
+      if (changed || !skipped) toast(`${ACTIONS[action].done} ${count(changed, "row")}.`);
+      if (skipped) toast(`${count(skipped, "row")} did not change. ${skipped > 1 ? "The first reason: " : ""}${reason}`, "bad");
+    }
+  }
+}
+
+// One segment for each status. The content security policy allows no style attribute, but it allows the style object.
+function meter(batch) {
+  const total = Math.max(1, STATUSES.reduce((sum, status) => sum + batch[status], 0));
+  return h("div", { class: "meter", role: "progressbar", "aria-label": "Rows ended", "aria-valuemax": batch.total, "aria-valuenow": batch.total === null ? null : batch.done },
+    STATUSES.filter((status) => status !== "pending" && batch[status]).map((status) => {
+      const part = h("span", { class: `is-${status}`, title: `${number(batch[status])} ${status}` });
+      part.style.width = `${(100 * batch[status]) / total}%`;
+      return part;
+    }));
+}
+
+function doneOf(batch) {
+  return `${number(batch.done)} of ${batch.total === null ? "an unknown number" : number(batch.total)}`;
+}
+
+function dollars({ usd, usd_at_least: known }) {
+  const text = `$${known >= 1 || !known ? known.toLocaleString(undefined, { minimumFractionDigits: 2, maximumFractionDigits: 2 }) : known.toFixed(4)}`;
+  return usd !== null ? text : known ? `at least ${text}` : "unknown price";
+}
+
+function costOf(cost) {
+  return cost.tokens ? `${dollars(cost)}, ${count(cost.tokens, "token")}` : dollars(cost);
+}

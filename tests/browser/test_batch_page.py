@@ -1,0 +1,76 @@
+"""The pages of batches, in a real browser."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+pytest.importorskip("selenium")
+
+from agentraft_ray import Budget
+from tests.browser.conftest import Page, Threaded
+from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
+from tests.serve.served import READER, TOKENS
+
+pytestmark = pytest.mark.slow
+FIRST_ROW_IS = "return document.querySelector('.rows tbody tr')?.dataset.position === arguments[0]"
+CONFIRM = "dialog button[type=submit]"
+
+
+def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(pipelines={"orders": {"path": "tests.serve.batches:reviewed", "verifier": "tests.serve.batches:verifier"}})
+    client = threaded.server.services.client
+    threaded.run(run_orders(client, plain, 12, "october", budget=Budget(tokens=3_000)))
+    batch = threaded.run(run_orders(client, reviewed, 11, "november"))
+    page.driver.get(threaded.server.address.link)
+    page.click("nav a[data-page=batches]")
+    page.says("paused")
+    page.shoot("batches")
+    page.click("a[data-key=november]")
+    page.says("<img src=x onerror=alert(1)> [U+202E]")
+    assert page.js("return document.querySelectorAll('main img').length") == 0
+    page.click("#sort-cost")
+    page.until(FIRST_ROW_IS, "7")
+    for position in (7, 4, 1):
+        page.click(f"#select-{position}")
+    page.says("Why rows have not succeeded")
+    page.shoot("batch")
+    page.click("#approve")
+    page.says("Approve 2 rows?")
+    page.click(CONFIRM)
+    page.says("2 succeeded")
+
+    page.click(".cause[data-key='failed NonRetryableError:draft']")
+    page.says("1 to 3 of 3")
+    page.click("#select-1")
+    page.click("#select-all")
+    page.click("#retry")
+    page.click(CONFIRM)
+    page.says("no process is running this batch")
+    page.click(".chip[data-key=waiting]")
+    page.says("1 to 5 of 5")
+    page.click("#select-page")
+    page.click("#cancel")
+    page.click(CONFIRM)
+    page.says("5 cancelled")
+    status = threaded.run(batch.status())
+    assert (status.succeeded, status.pending, status.cancelled, status.failed) == (2, 3, 5, 1)
+
+
+def test_reader_pages_through_rows_without_actions(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(drives=False, tokens=TOKENS)
+    threaded.run(run_orders(threaded.server.services.client, plain, 3))
+    threaded.run(add_invalid_rows(threaded.server.services.client, "orders", 60))
+    page.driver.get(f"{threaded.server.url}/#token={READER}")
+    page.click("nav a[data-page=batches]")
+    page.click("a[data-key=orders]")
+    page.click("#next")
+    page.says("51 to 63 of 63")
+    assert page.js("return document.querySelector('.selection').hidden && !document.querySelector('input[type=checkbox]')")
+    page.driver.find_element("id", "search").send_keys("2\n")
+    page.says("No rows match")
+    page.driver.find_element("id", "search").send_keys("\b0\n")
+    page.click(".rows tbody a")
+    page.says("Pipeline")
+    assert "#/run/orders." in page.driver.current_url
