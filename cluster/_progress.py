@@ -76,6 +76,11 @@ class ProgressLine:
         if not self._is_plain:
             sys.stderr.write("\n")
 
+    def erase(self) -> None:
+        """Make room for a message. The next update shows the line again."""
+        if not self._is_plain:
+            sys.stderr.write(f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r")
+
     def _show(self, progress: Progress | str) -> None:
         self._shown_at = time.monotonic()
         text = progress if isinstance(progress, str) else _text(progress)

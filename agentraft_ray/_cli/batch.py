@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import os
 import signal
 import sys
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,6 +39,7 @@ _Progress = Callable[[BatchStatus], None]
 
 _MAX_CAUSES = 10
 _MAX_CELL_CHARS = 300
+_MAX_SIMILAR_WARNINGS = 3
 _POLL_S = 0.5
 
 _EXIT_CODES = """\b
@@ -188,7 +191,7 @@ class _Job:
     def execute(self, pipeline: str, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]], **source: Any) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
         sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
-        with only_results_on_stdout(), _sigterm_as_ctrl_c(), _file_errors(), self._coordinator(pipeline) as coordinator:
+        with only_results_on_stdout(), _sigterm_as_ctrl_c(), _file_errors(), self._warnings(), self._coordinator(pipeline) as coordinator:
             one = coordinator.batch(name=self._name, **source, **self._limits).aio
             try:
                 (status, causes), is_interrupted = coordinator.connection.block_on(self._run(one, start), may_block_loop=False), False
@@ -208,6 +211,17 @@ class _Job:
             is_written = status.state in ("finished", "waiting")
             self._printer.note(f"Wrote {self._output}." if is_written else f"{self._output} was not written, because rows remain.")
         return _exit_code(status)
+
+    @contextmanager
+    def _warnings(self) -> Iterator[None]:
+        """Keep the tracebacks of thousands of failing rows off the terminal, unless the user has configured logging."""
+        logger, handler = logging.getLogger("agentraft_ray"), _FirstWarnings(self._printer, self._line)
+        if not logger.hasHandlers():
+            logger.addHandler(handler)
+        try:
+            yield
+        finally:
+            logger.removeHandler(handler)
 
     def _how_to_continue(self, status: BatchStatus, source: Mapping[str, Any]) -> str:
         if source:
@@ -253,6 +267,25 @@ class _Job:
         if definition is None or not definition.is_by_path:
             raise InvalidConfig(f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE.")
         return definition.pipeline, definition.verifier, definition.settings
+
+
+class _FirstWarnings(logging.Handler):
+    """Prints the first warnings of each kind, and the traceback of the first."""
+
+    def __init__(self, printer: Printer, line: ProgressLine | None) -> None:
+        super().__init__(logging.WARNING)
+        self._printer, self._line = printer, line
+        self._counts = Counter[tuple[str, int]]()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        kind = (record.pathname, record.lineno)
+        self._counts[kind] += 1
+        if (number := self._counts[kind]) > _MAX_SIMILAR_WARNINGS:
+            return
+        if self._line is not None:
+            self._line.erase()
+        text = self.format(record) if number == 1 else record.getMessage().partition("\n")[0]
+        self._printer.note(text + (" (Similar messages are hidden from now on.)" if number == _MAX_SIMILAR_WARNINGS else ""))
 
 
 @contextmanager

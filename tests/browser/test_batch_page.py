@@ -39,6 +39,7 @@ def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., T
     page.click("#approve")
     page.says("Approve 2 rows?")
     page.click(CONFIRM)
+    page.says("0 selected")
     page.says("2 succeeded")
 
     page.click(".cause[data-key='failed NonRetryableError:draft']")
@@ -47,6 +48,7 @@ def test_rows_are_sorted_filtered_and_decided(page: Page, serve: Callable[..., T
     page.click("#select-all")
     page.click("#retry")
     page.click(CONFIRM)
+    page.says("0 selected")
     page.says("no process is running this batch")
     page.click(".chip[data-key=waiting]")
     page.says("1 to 5 of 5")
@@ -72,5 +74,4 @@ def test_reader_pages_through_rows_without_actions(page: Page, serve: Callable[.
     page.says("No rows match")
     page.driver.find_element("id", "search").send_keys("\b0\n")
     page.click(".rows tbody a")
-    page.says("Pipeline")
-    assert "#/run/orders." in page.driver.current_url
+    page.until("return document.querySelector('#output')?.innerText.includes('We have refunded order 0')")

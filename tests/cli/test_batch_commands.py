@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import re
 import signal
 import subprocess
@@ -68,6 +69,16 @@ def test_run_retry_and_export(agentraft: Agentraft, project: Path) -> None:
     outputs = [json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()]
     assert [output.strip('"') for output in outputs] == ["by air", "shipped a1", "by air"]
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "list").out)
+
+
+def test_failing_rows_do_not_flood_the_terminal(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger("agentraft_ray"), "hasHandlers", lambda: False)  # pytest has installed its own
+    for number in range(6):
+        (project / f"broken-f{number}").touch()
+    errors = agentraft(*run_command(project, "f", 6), code=1).err
+    assert (errors.count("Traceback"), errors.count("step 'ship' failed")) == (1, 3)
+    assert "Similar messages are hidden" in errors
+    assert "\x1b" not in errors
 
 
 def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
