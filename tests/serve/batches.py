@@ -6,7 +6,7 @@ from typing import Any
 
 from agentraft_ray import MockVerifier, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._table import BatchTable, Entry, Transaction, Usage
+from agentraft_ray.batch._table import Amount, BatchTable, Entry, Transaction
 from agentraft_ray.client import Client
 
 HOSTILE = "<img src=x onerror=alert(1)> \u202e"
@@ -41,7 +41,7 @@ async def add_invalid_rows(client: Client, name: str, count: int) -> None:
         first = transaction.head.size
         await transaction.find([])
         for position in range(first, first + min(1_000, count - done)):
-            cost = Usage(tokens=position * 7919 % 1_000)
+            cost = Amount(tokens=position * 7919 % 1_000)
             transaction.add(Entry(position, str(position), f"{position:024x}", b"", "failed", "UnreadableRow", "Not JSON.", cost=cost))
 
     for done in range(0, count, 1_000):  # noqa: B007 - `add` reads it
