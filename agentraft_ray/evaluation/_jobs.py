@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -36,7 +37,7 @@ __all__ = ["MAX_JOB_BYTES", "CleanJob", "Experiment", "JobResult", "JobStep", "T
 
 MAX_JOB_BYTES = 64 * 1024 * 1024
 _MAX_SHARED_VALUE_BYTES = 256 * 1024
-_TRIALS_BETWEEN_YIELDS = 100
+_MAX_HOLD_S = 0.01  # of the event loop, which also renews leases
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -245,7 +246,11 @@ class _Work:
         candidates = self._candidates(clean)
         Random(f"{experiment.seed}/{job.task_id}").shuffle(candidates)
         judge, detector = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads), Detector(self._compiled, clean)
+        yielded_at = time.monotonic()
         for index in range(job.start, job.stop):
+            if time.monotonic() - yielded_at > _MAX_HOLD_S:  # verifiers of fixed rules never wait
+                await asyncio.sleep(0)
+                yielded_at = time.monotonic()
             self.result.start = index
             site, fault, seed = candidates[index]
             trial_id = f"{job.task_id}/{site.label}/{fault.name}/{seed}"
@@ -259,8 +264,6 @@ class _Work:
                 unverified = verified and await self._run(clean, judge, job, injection, verifies=False)
             if verified is not None:
                 self.result.trials.append(self._trial(trial_id, job, candidates[index], injection, verified, unverified))
-            if not index % _TRIALS_BETWEEN_YIELDS:  # verifiers of fixed rules never wait
-                await asyncio.sleep(0)
 
     async def _run(self, clean: Recording, judge: Judge, job: TrialJob, injection: Injection, *, verifies: bool) -> TrialRun | None:
         site = injection.site
