@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint._codec import decode_output, output_as_json
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 
-__all__ = ["BatchPages", "CauseGroup", "CausePage", "CostView", "RowPage", "RowSort", "RowView"]
+__all__ = ["BatchCostView", "BatchPages", "CauseGroup", "CausePage", "RowPage", "RowSort", "RowView"]
 
 RowSort = Literal["position", "id", "status", "attempts", "cost", "seconds"]
 
@@ -40,7 +40,7 @@ _SORT_KEYS: dict[RowSort, Callable[[Entry], Any]] = {
 }
 
 
-class CostView(BaseModel):
+class BatchCostView(BaseModel):
     """A cost. `usd` is null if a price is unknown, and `usd_at_least` is the known part."""
 
     tokens: int
@@ -63,7 +63,7 @@ class RowView(BaseModel):
     cause: str
     reason: str
     attempts: int
-    cost: CostView
+    cost: BatchCostView
     effects: list[str]
     run_id: str | None
     input_changed: bool
@@ -168,7 +168,7 @@ class BatchPages(AsyncBatch):
             cause=entry.cause,
             reason=entry.reason,
             attempts=entry.attempts,
-            cost=CostView(tokens=cost.tokens, usd=cost.usd, usd_at_least=cost.usd_at_least, seconds=cost.seconds),
+            cost=BatchCostView(tokens=cost.tokens, usd=cost.usd, usd_at_least=cost.usd_at_least, seconds=cost.seconds),
             effects=[f"{one.name} {abbreviated(one.arguments, _MAX_VALUE_CHARS)}: {one.status}" for one in entry.effects[:_MAX_FIELDS]],
             run_id=table.run_id(entry) if entry.has_run else None,
             input_changed=entry.input_changed,

@@ -13,7 +13,7 @@ from agentraft_ray.batch import BatchState, PauseKind, RowFilter, RowStatus
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, approve, refuse_pipeline
-from agentraft_ray.serve._batch_pages import BatchPages, CausePage, CostView, RowPage, RowSort
+from agentraft_ray.serve._batch_pages import BatchCostView, BatchPages, CausePage, RowPage, RowSort
 from agentraft_ray.serve._routes import IdempotencyKey, InTurn, Operator, Reader, Serving, key_id, notify
 from agentraft_ray.serve._schemas import Refusal, problems
 from agentraft_ray.serve._services import Services
@@ -46,7 +46,7 @@ class BatchView(BaseModel):
     failed: int
     cancelled: int
     input_changed: int
-    cost: CostView
+    cost: BatchCostView
     budget_tokens: int | None
     budget_usd: float | None
     rows_per_s: float
