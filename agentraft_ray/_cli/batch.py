@@ -11,6 +11,7 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -28,6 +29,7 @@ from agentraft_ray.errors import BatchNotFound, InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray._runtime.definitions import Definition
     from agentraft_ray.client import Client
     from agentraft_ray.client._coordinator import Coordinator
     from agentraft_ray.cluster._settings import ClusterSettings
@@ -94,7 +96,9 @@ def _execution_options(command: Command) -> Command:
         click.option("--concurrency", "max_concurrency", type=click.IntRange(1), help="The most rows in progress (default 100)."),
         click.option("--max-failure-rate", type=click.FloatRange(0, 1), help="Pause above this share of failed rows (default 0.5)."),
         click.option("--canary", type=click.IntRange(0), help="Start no other row until this many have ended within that rate."),
-        click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as `wrap` finds it)."),
+        click.option(
+            "--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: that of the last run, or as `wrap` finds it)."
+        ),
         click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default if RAY_ADDRESS is set) or in this process."),
         click.option("--quiet", is_flag=True, help="Show no progress."),
     )
@@ -243,11 +247,7 @@ class _Job:
         from agentraft_ray.cluster._stores import cipher_of, store_of  # noqa: PLC0415
 
         place = self._place
-        if pipeline:
-            work = work_of(pipeline, self.verifier, self.settings, place, None)
-            path, verifier, settings = work.pipeline, work.verifier, work.settings
-        else:
-            path, verifier, settings = _with_client(place, self._last_pipeline)
+        path, verifier, settings = self._definition(pipeline)
         if self._on_cluster:
             with cluster_of(place) as cluster:
                 yield cluster.coordinator(path, verifier or None, settings, None)
@@ -257,16 +257,37 @@ class _Job:
         coordinator.connection.block_on(coordinator.connection.call(keep(store, found)), may_block_loop=False)
         yield coordinator
 
-    async def _last_pipeline(self, client: Client) -> tuple[str, str, RunSettings]:
+    def _definition(self, pipeline: str) -> tuple[str, str, RunSettings]:
+        """Return the pipeline, verifier and settings: those of the batch's last run, unless the command gives others."""
+        try:
+            last = _with_client(self._place, self._last_definition, follows=True)
+        except BatchNotFound:
+            if not pipeline:
+                raise
+            last = None
+        if not pipeline:
+            if last is None:
+                raise InvalidConfig(
+                    f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE."
+                )
+            return last.pipeline, last.verifier, last.settings
+        work = work_of(pipeline, self.verifier, self.settings, self._place, None)
+        settings = work.settings
+        if last is None:
+            return work.pipeline, work.verifier, settings
+        if not self.settings.given and settings == self.settings.over({}):  # nor does agentraft.toml have settings for it
+            settings = last.settings
+        prices, rate_limits = settings.prices or last.settings.prices, settings.rate_limits or last.settings.rate_limits
+        return work.pipeline, work.verifier or last.verifier, replace(settings, prices=prices, rate_limits=rate_limits)
+
+    async def _last_definition(self, client: Client) -> Definition | None:
         from agentraft_ray._runtime.definitions import Definition, document_name  # noqa: PLC0415
         from agentraft_ray.actors.rpc.messages import decode  # noqa: PLC0415
 
         status = await client.batch(self._name).status(refresh=False)
         data = await client.store.document(document_name(bytes.fromhex(status.fingerprint)))
         definition: Definition | None = None if data is None else decode(data, Definition)
-        if definition is None or not definition.is_by_path:
-            raise InvalidConfig(f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE.")
-        return definition.pipeline, definition.verifier, definition.settings
+        return definition if definition is not None and definition.is_by_path else None
 
 
 class _FirstWarnings(logging.Handler):

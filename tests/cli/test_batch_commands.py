@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray import Price, RateLimit, wrap
+from agentraft_ray._cli import batch as commands
 from tests.cli.conftest import Said
 
 pytestmark = pytest.mark.server
@@ -79,6 +81,25 @@ def test_failing_rows_do_not_flood_the_terminal(agentraft: Agentraft, project: P
     assert (errors.count("Traceback"), errors.count("step 'ship' failed")) == (1, 3)
     assert "Similar messages are hidden" in errors
     assert "\x1b" not in errors
+
+
+def test_batch_of_a_script_keeps_its_verifier_and_limits(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_command(project, "g", 1)
+    monkeypatch.syspath_prepend(project)
+    limits = {"rate_limits": {"openai": RateLimit(requests_per_minute=60)}, "prices": {"local": Price(1, 2)}}
+    script = wrap("orders:pipeline", verifier="more:lenient", store=project / ".agentraft", keep_rejected=True, **limits)
+    script.batch([{"goal": "Ship"}], name="g").run()
+    used, find = [], commands._Job._definition
+    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    agentraft("batch", "retry", "g", "--status", "succeeded", "--pipeline", "orders:other")
+    agentraft("batch", "run", "orders:other", "--name", "g", "--max-retries", "1")
+    for _, verifier, settings in used:
+        assert (verifier, settings.rate_limits, settings.prices) == (
+            "more:lenient",
+            script.compiled.settings.rate_limits,
+            script.compiled.settings.prices,
+        )
+    assert [settings.keep_rejected for _, _, settings in used] == [True, False]
 
 
 def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
