@@ -94,11 +94,7 @@ def test_batch_of_a_script_keeps_its_verifier_and_limits(agentraft: Agentraft, p
     agentraft("batch", "retry", "g", "--status", "succeeded", "--pipeline", "orders:other")
     agentraft("batch", "run", "orders:other", "--name", "g", "--max-retries", "1")
     for _, verifier, settings in used:
-        assert (verifier, settings.rate_limits, settings.prices) == (
-            "more:lenient",
-            script.compiled.settings.rate_limits,
-            script.compiled.settings.prices,
-        )
+        assert (verifier, settings.rate_limits, settings.prices) == ("more:lenient", limits["rate_limits"], limits["prices"])
     assert [settings.keep_rejected for _, _, settings in used] == [True, False]
 
 
