@@ -100,6 +100,10 @@ class CoordinatorRecorder:
         """See `Recorder`."""
         return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
 
+    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+        """See `Recorder`."""
+        return await self._children().result(pipeline, run_id)
+
     async def _ask(self, method: str, what: bytes | int) -> bytes:
         pause_s = _PAUSE_S
         while True:

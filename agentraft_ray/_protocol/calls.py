@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray._protocol.journal import WHOLE_STEP
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownEffect, Replay, StepCalled
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect, Replay, StepCalled
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallDetails, CallRecorded, CallsForgotten, Payload, Wait
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
@@ -33,7 +33,10 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     entries = () if journal is None else journal.to_replay()
     questions = (*state.questions.get(attempt.step, ()), *(() if journal is None else journal.answers))
     feedback = state.history(attempt.step).feedback
-    return Replay(entries, effects, feedback, bool(attempt.away_since), questions, state.blocks.get(attempt.step, ()))
+    children = tuple(
+        KnownChild(name, one.position, one.path) for name, one in state.started_children.items() if one.step in (attempt.step, None)
+    )
+    return Replay(entries, effects, feedback, bool(attempt.away_since), questions, state.blocks.get(attempt.step, ()), children)
 
 
 def called(run: Run, attempt: Attempt, event: StepCalled) -> None:

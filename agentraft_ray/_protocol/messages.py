@@ -39,6 +39,7 @@ __all__ = [
     "CancelAttempt",
     "CommandReceived",
     "InnerCall",
+    "KnownChild",
     "KnownEffect",
     "PermitDenied",
     "PermitGranted",
@@ -238,6 +239,14 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     has_failed: bool
 
 
+class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A child run that a step has started, the position of its latest record, and its path if known."""
+
+    id: bytes
+    position: int
+    path: bytes
+
+
 class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The history that an execution of a step starts from.
 
@@ -248,6 +257,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_probing: Whether this execution checks if an outage is over.
         questions: The ids of the step's questions that are open or answered.
         blocks: See `RunState.blocks`.
+        children: The child runs of the step, and those of steps that a fork has removed.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -256,6 +266,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_probing: bool = False
     questions: tuple[bytes, ...] = ()
     blocks: tuple[bytes, ...] = ()
+    children: tuple[KnownChild, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -22,6 +22,7 @@ from agentraft_ray.trace import TraceKind
 __all__ = [
     "EFFECT_END_STAGES",
     "HUMAN",
+    "ORPHANED",
     "AttemptFailed",
     "AttemptRejected",
     "AttemptStarted",
@@ -256,6 +257,9 @@ CallStage = Literal["began", "ended", "cancelled", "interrupted", "void", "reuse
 - ``reused``: the step received the result of an effect that had already happened.
 - ``waived``: a human allowed the step to continue without requesting this effect again.
 """
+
+ORPHANED = -1
+"""The `lineage` of a child run in a fork that lacks the step which started it."""
 
 EFFECT_END_STAGES = ("ended", "interrupted", "void")
 """The stages after which an effect is no longer running."""

@@ -20,6 +20,7 @@ from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.plan import Plan, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
+    ORPHANED,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -100,6 +101,14 @@ class Effect(NamedTuple):
     is_child: bool
 
 
+class StartedChild(NamedTuple):
+    """A child run: the position of its latest record, its path, and its step or None if that is gone."""
+
+    position: int
+    path: bytes
+    step: int | None
+
+
 class RunState:
     """One run, according to its log. Read freely; change only through `apply`."""
 
@@ -148,6 +157,7 @@ class RunState:
         "resumed_at",
         "rollbacks",
         "run_id",
+        "started_children",
         "step_effects",
         "task",
         "task_digest",
@@ -184,6 +194,7 @@ class RunState:
         self.journals: dict[int, Journal] = {}  # of uncommitted steps
         self.booked: dict[int, Cost] = {}  # step -> what its open attempt has cost up to its last inner call
         self.effects: dict[bytes, Effect] = {}  # by id; they outlive rejections and rollbacks
+        self.started_children: dict[bytes, StartedChild] = {}  # by id, including those that have failed
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}  # step -> the latest entry of each effect that it has started
         self.committed_traces: dict[int, Trace] = {}  # of the committed steps that made calls
         self.blocked: tuple[int, ...] = ()  # the positions of all blocked and refused calls, including those of shadow mode
@@ -240,7 +251,12 @@ class RunState:
     @property
     def may_have_actions(self) -> bool:
         """Whether the run has started an effect or a child run, or a call was blocked."""
-        return bool(self.effects or self.children or self.blocked)
+        return bool(self.effects or self.started_children or self.blocked)
+
+    @property
+    def effect_positions(self) -> list[int]:
+        """The position of the latest record of each effect and child run, in ascending order."""
+        return sorted({one.position for one in self.effects.values()} | {one.position for one in self.started_children.values()})
 
     def trace_of(self, step: int, sample: int | None = 0) -> Trace:
         """Return the trace of a step's commit, or else of its open attempt. See `select` for `sample`."""
@@ -513,6 +529,8 @@ class RunState:
             self._refuse(f"the effect {record.name!r} has already happened")
         if known is None and record.stage != "began" and not self._is_copied():
             self._refuse(f"the effect {record.name!r} has not begun")
+        if record.kind == "run":
+            self.started_children[record.id] = StartedChild(self.index, record.path, None if record.lineage == ORPHANED else record.step)
         if record.kind == "run" and not self._is_copied():  # a fork has not started them
             if record.stage == "ended":
                 self.children.pop(record.name, None)

@@ -8,15 +8,17 @@ import functools
 import logging
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypeVar
 
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._runtime.commands import add_parent
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import output_types
+from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
@@ -25,6 +27,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["ChildDefinitions", "ChildMode", "ChildRuns", "child_id", "fingerprint_of_child"]
 
+T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -45,8 +48,25 @@ is retried in both cases.
 """
 
 
+class _Connection(Protocol):
+    async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
+
+
+class _Client(Protocol):
+    @property
+    def logs(self) -> RunLogs: ...
+
+    async def result(self, run_id: str) -> RunResult: ...
+
+
 class _Coordinator(Protocol):
     """What `wrap` makes; see `Coordinator`."""
+
+    @property
+    def connection(self) -> _Connection: ...
+
+    @property
+    def client(self) -> _Client: ...
 
     async def run(self, task: Task, *, run_id: str | None = None, budget: Budget | None = None) -> RunResult: ...
 
@@ -70,6 +90,14 @@ class _Wrapped:
     pipeline: Pipeline  # keeps its id from being reused
     coordinator: asyncio.Future[_Coordinator]
     users: int = 0
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[_Wrapped]:
+        self.users += 1
+        try:
+            yield self
+        finally:
+            self.users -= 1
 
     def use_for(self, task: asyncio.Future[Any]) -> None:
         self.users += 1
@@ -103,22 +131,36 @@ class ChildRuns:
             parent: The id of the parent run.
             mode: See `ChildMode`.
         """
-        wrapped = self._wrapped(pipeline)
-        wrapped.users += 1
-        try:
+        task = replace(task, parent=parent)
+        with self._wrapped(pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-        finally:
-            wrapped.users -= 1
-        work = self._running.get(run_id)
+            result = await self._follow(wrapped, task, run_id, budget, mode)
+            if result.is_parked and await coordinator.connection.call(add_parent(coordinator.client.logs, run_id, parent)):
+                return await self._follow(wrapped, task, run_id, budget, "resume")  # an earlier decision has not woken this parent
+            return result
+
+    async def result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+        """Return the state of any run, read through the coordinator of `pipeline`.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunExpired: Its log has expired.
+        """
+        with self._wrapped(pipeline).in_use() as wrapped:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+            return await coordinator.connection.call(coordinator.client.result(run_id))
+
+    async def _follow(self, wrapped: _Wrapped, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
+        coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)
         if work is None or work.done():
-            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, replace(task, parent=parent), run_id, budget, mode))
+            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, task, run_id, budget, mode))
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
         try:
             with waits_for_run():
                 return await asyncio.shield(work)
         except asyncio.CancelledError:
-            wrapped.use_for(self._clean_up(_leave(coordinator, work, run_id, parent)))
+            wrapped.use_for(self._clean_up(_leave(coordinator, work, run_id, task.parent)))
             raise
 
     async def close(self) -> None:

@@ -29,6 +29,8 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = [
     "MAX_ANSWER_CHARS",
+    "add_parent",
+    "added_parents",
     "answer_command",
     "approval_command",
     "asking_run",
@@ -49,6 +51,7 @@ _log = logging.getLogger("agentraft_ray")
 
 _TEXT_CHARS_MAX = 2_000  # as long as a hint may be, since a note becomes one
 MAX_ANSWER_CHARS = 100_000
+_ADDED_PARENT = "parent "  # followed by a run id, in the id of a command
 
 
 class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -79,8 +82,29 @@ async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) 
     """Wake the ancestors of a run that has received a command, once however often this is called. `parent` is "" if it has none."""
     if parent:
         wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
-        with contextlib.suppress(RunNotFound, RunExpired):
-            await push(logs, parent, wake_command()._replace(id=wake_id))
+        for one in (parent, *await added_parents(logs, run_id)):
+            with contextlib.suppress(RunNotFound, RunExpired):
+                await push(logs, one, wake_command()._replace(id=wake_id))
+
+
+async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+    """Make commands to a child run wake `parent` too. Return False if they already do.
+
+    A fork shares child runs with its origin, and a child's task names only the run that created it.
+    The other parents are recorded in the child's log as commands without effect.
+    """
+    if (await logs.first_record(run_id)).task.parent == parent:
+        return False
+    command = Command(_ADDED_PARENT + parent, msgspec.msgpack.encode(_Body("share", by=parent, by_parent=True)))
+    return await push(logs, run_id, command, wakes_parent=False)
+
+
+async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
+    """Return the runs that were passed to `add_parent` for a child run."""
+    ids = {command.id for command in await logs.store.inbox(run_id)}  # first: a command that leaves the inbox is in the log
+    with contextlib.suppress(RunNotFound, RunExpired):
+        ids.update((await logs.fold(run_id)).commands)
+    return sorted(one.removeprefix(_ADDED_PARENT) for one in ids if one.startswith(_ADDED_PARENT))
 
 
 def wake_command() -> Command:

@@ -112,6 +112,10 @@ class LocalRecorder:
         """See `Recorder`."""
         return await self._run.hosted.children.run(pipeline, task, run_id, budget, self._run.run_id, mode)
 
+    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+        """See `Recorder`."""
+        return await self._run.hosted.children.result(pipeline, run_id)
+
 
 class LocalExecutor:
     """Runs the steps and verifiers of a manager's runs on the event loop and in the threads of this process."""

@@ -13,6 +13,7 @@ from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
+    ORPHANED,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -349,15 +350,20 @@ def _effects_behind(origin: RunState, records: list[Record], shared: list[Record
     nothing."""
     calls = [record for record in shared if isinstance(record, CallRecorded) and record.stage not in ("reused", "waived")]
     known = {record.id: record for record in calls if record.kind in ("effect", "run")}
-    last = [record for effect in origin.effects.values() if isinstance(record := records[effect.position], CallRecorded)]
+    last = [record for position in origin.effect_positions if isinstance(record := records[position], CallRecorded)]
     # The shared records can end while an effect of another branch is under way, or between two of its tries.
     missing = [record for record in last if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)]
     steps = [plan.index_of(origin.plan.name(record.step)) for record in missing]
     # Without a path, the effect stands but is not part of any journal.
     return [
-        replace(record, step=at if step is None else step, cost=FREE, path=b"", is_delivered=False)
+        replace(_orphaned(record, at) if step is None else replace(record, step=step), cost=FREE, path=b"", is_delivered=False)
         for record, step in zip(missing, steps, strict=True)
     ]
+
+
+def _orphaned(record: CallRecorded, at: int) -> CallRecorded:
+    """Return the record of an effect or child run whose step the fork does not have."""
+    return replace(record, step=at, lineage=ORPHANED if record.kind == "run" else record.lineage)
 
 
 def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:

@@ -115,7 +115,7 @@ def _data(payload: Payload) -> bytes:
 
 
 class _OwnActions(NamedTuple):
-    """The actions in the log that ends with `head`, and the child runs that may have more, each with its step where that is known."""
+    """The actions in the log that ends with `head`, and the child runs that may have more, each with its step."""
 
     head: bytes
     actions: list[Action]
@@ -161,14 +161,14 @@ class CallReader:
 
     async def _own_actions(self, state: RunState) -> _OwnActions:
         actions: list[Action] = [_blocked(one, self._run_id, state.plan.name(one.step)) for one in await self.records(state.blocked)]
-        children = dict.fromkeys(state.children, "")  # those that are unfinished or have failed, with the step where it is known
-        for record in await self.records(sorted(effect.position for effect in state.effects.values())):
+        children: dict[str, str] = {}
+        for record in await self.records(state.effect_positions):
             if record.details is None:
                 continue
             step = state.plan.name(record.step)
             if record.kind == "effect":
                 actions.append(_action(record, self._run_id, step))
-            elif record.details.actions is not None or record.name in children:
+            elif record.details.actions is not None or record.stage != "ended":
                 children[record.name] = step
         return _OwnActions(state.head, actions, children)
 

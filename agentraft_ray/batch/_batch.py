@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVa
 from msgspec.structs import replace
 
 from agentraft_ray._blocking import runtime_threads, user_threads
-from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
@@ -514,10 +513,9 @@ class AsyncBatch:
     ) -> BatchStatus:
         """Run rows again: the failed rows, unless `status`, `ids` or `positions` is given.
 
-        Committed steps that have not changed are kept, and no effect runs twice, except in a child
-        run whose pipeline or task has changed. An output or question that waits for a human is
-        discarded. A row that has succeeded runs again only if one of its steps has changed.
-        Invalid rows need a corrected input and `run` instead.
+        Committed steps that have not changed are kept, and no effect runs twice. An output or
+        question that waits for a human is discarded. A row that has succeeded runs again only if
+        one of its steps has changed. Invalid rows need a corrected input and `run` instead.
 
         Args:
             pipeline: A changed pipeline or its import path, which this object uses from now on. A
@@ -643,8 +641,6 @@ class AsyncBatch:
             waits = [wait for wait in (*view.waits, *view.child_waits) if wait.about != "question" and step in (None, wait.step)]
             for wait in waits:
                 await self._client.approve(wait.run_id, wait.step, by=by, note=note, digest=wait.digest or None)
-            if waits and entry.shares_children:
-                await push(self._client.logs, table.run_id(entry), wake_command())
             return bool(waits)
 
         return await self._call(lambda table: self._decide(table, filters, ("waiting", "failed"), approve_row))

@@ -168,15 +168,12 @@ class BatchDriver:
                     yield _Work(entry)
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
-        def stays_idle(entry: Entry) -> bool:
-            return not is_first or (entry.needs_decision and not entry.shares_children)
-
         entries = [entry for entry in entries if entry.has_run and entry.position not in self._rows]
-        idle = {self._table.run_id(one): one for one in entries if one.status == "waiting" and stays_idle(one)}
+        idle = {self._table.run_id(one): one for one in entries if one.status == "waiting" and (one.needs_decision or not is_first)}
         skipped = {idle[run_id].position for run_id in await undecided(self._client.store, list(idle))} if idle else set()
         # A run that a human has decided is parked again if its owner was closed before it ended.
         await refresh(self._client, self._table, [entry for entry in entries if entry.position in skipped])
-        skipped = {one.position for one in await self._table.entries(list(skipped)) if stays_idle(one)}
+        skipped = {one.position for one in await self._table.entries(list(skipped)) if one.needs_decision or not is_first}
         found = [entry for entry in entries if entry.position not in skipped]
         # A driver that was killed may have marked rows as running without creating their runs.
         missing = await self._without_run([entry for entry in found if entry.status == "running" and self._may_be_new(entry)])

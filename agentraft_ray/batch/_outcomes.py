@@ -94,7 +94,6 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         effects=tuple(RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result)) for one in result.effects),
         output=outcome.output if len(outcome.output or b"") <= _MAX_OUTPUT_BYTES else None,
         needs_decision=bool(waits) and is_for_people(waits) and not has_default,
-        shares_children=state.forked_from is not None and bool(state.children),
     )
 
 

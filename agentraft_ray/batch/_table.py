@@ -159,8 +159,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         earlier: The cost, charge and attempts of earlier generations.
         output: The encoded output, or None if there is none or it is only in the log.
         needs_decision: Whether only a human's decision can continue the run.
-        shares_children: Whether the run is a fork with child runs. A decision about a child that
-            it has inherited wakes only the origin, so the fork must be resumed to notice it.
     """
 
     position: int
@@ -181,7 +179,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     effects: tuple[RowEffect, ...] = ()
     output: bytes | None = None
     needs_decision: bool = False
-    shares_children: bool = False
     input_changed: bool = False
     redo: Redo | None = None
 

@@ -17,6 +17,7 @@ from agentraft_ray._identity import check_run_id
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.commands import (
+    added_parents,
     answer_command,
     approval_command,
     asking_run,
@@ -195,11 +196,20 @@ class Client:
         """Return the ids of a run's parent, that run's parent, and so on. A child continues when its last ancestor is resumed."""
         found = [check_run_id(run_id)]
         with contextlib.suppress(RunNotFound, RunExpired):
-            while parent := (await self.logs.first_record(found[-1])).task.parent:
+            while parent := await self._parent_of(found[-1]):
                 if parent in found:
                     break
                 found.append(parent)
         return found[1:]
+
+    async def _parent_of(self, run_id: str) -> str:
+        """Return the parent of a run or, once that has ended, an unfinished fork that shares the run."""
+        parent = (await self.logs.first_record(run_id)).task.parent
+        parents = [parent, *await added_parents(self.logs, run_id)] if parent else []
+        metas = await self.store.metas(parents) if len(parents) > 1 else []
+        return next(
+            (one for one, meta in zip(parents, metas, strict=False) if isinstance(meta, RunMeta) and meta.status != "finished"), parent
+        )
 
     async def timeline(self, run_id: str, *, start: int = 0, count: int = 200) -> Timeline:
         """The records of a run from a position on. Raises LogCorrupted."""

@@ -184,6 +184,21 @@ async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) ->
     assert shop.refunds.total() == 1
 
 
+async def test_retry_onto_a_changed_child_does_not_repeat_its_effect() -> None:
+    shop = Shop()
+    shop.failing = {"0"}
+
+    def parent(version: str) -> Step:
+        return Step("parent", lambda ctx: ctx.run(shop.pipeline(version), Task("Refund", id=ctx.task.id)), max_retries=0)
+
+    async with coordinator_of(parent("1")) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        assert (await batch.run()).failed == 1
+        assert (await batch.retry(pipeline=Pipeline([parent("2")], "shop"))).waiting == 1
+        assert [effect.name for effect in (await batch.rows())[0].effects] == ["refund"]
+    assert shop.refunds.total() == 1
+
+
 async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
     shop = Shop()
     shop.failing = {"0"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._outages import Outage
 from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownEffect
-from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Question, Wait
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, KnownChild, KnownEffect
+from agentraft_ray._protocol.records import CallKind, CallRecorded, CallStage, Question, Wait, abbreviated
 from agentraft_ray._runtime.child_runs import ChildMode
 from agentraft_ray._runtime.journal.call import CallOutcome, StepCall
 from agentraft_ray._runtime.journal.delivery import IDLE_TICK_S
@@ -25,7 +25,7 @@ from agentraft_ray._runtime.journal.scopes import Scope, agent_step
 from agentraft_ray._runtime.outputs import OutputType
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray.checkpoint._codec import encode_output
-from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError
+from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError, RunExpired, RunNotFound
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
@@ -34,6 +34,7 @@ from agentraft_ray.taxonomy import FREE, Cost, FaultKind
 __all__ = ["ChildCall", "EffectCall", "EffectHistory", "EffectSpec", "GuardedAction", "request_answer"]
 
 _MAX_NAME_CHARS = 200
+_MAX_LIST_CHARS = 1_000
 _POLL_S = 0.1  # between checks on an effect that another call is running
 _NOT_SENT = (FaultKind.CONNECTION, FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.AUTH, FaultKind.BAD_REQUEST)
 
@@ -81,6 +82,85 @@ async def request_answer(execution: Execution, scope: Scope, question_id: bytes,
     return reply.answer
 
 
+async def _wait_while_active(execution: Execution, is_needed: Callable[[], bool]) -> None:
+    """Wait while `is_needed` returns True, but not after the step has become idle."""
+    idle_s = 0.0
+    while is_needed() and idle_s < execution.idle_limit_s():
+        deliveries = execution.deliveries
+        await execution.sleep(IDLE_TICK_S)
+        idle_s = idle_s + IDLE_TICK_S if deliveries == execution.deliveries else 0.0
+
+
+class _ChildHistory:
+    """The child runs that a step has started earlier, and whether this execution has requested them.
+
+    Effect names belong to one run, so a new child would repeat the effects of a child that it replaces.
+    """
+
+    def __init__(self, execution: Execution, known: Sequence[KnownChild]) -> None:
+        self._execution = execution
+        self._known = {child.id for child in known}
+        self._unrequested = {child.id: child for child in known}
+        self._effects: dict[bytes, str] = {}
+        self._within: defaultdict[bytes, list[bytes]] = defaultdict(list)
+        for child in known:
+            for path in enclosing_paths(child.path):
+                self._within[path].append(child.id)
+
+    def note_replay(self, path: bytes) -> None:
+        """Note that the step requests the recorded outcome at `path`, which may enclose children."""
+        for child_id in self._within.get(path, ()):
+            self.note_request(child_id)
+
+    def note_request(self, child_id: bytes) -> None:
+        """Note that the step requests a child."""
+        self._unrequested.pop(child_id, None)
+
+    def may_replace(self, child_id: bytes) -> bool:
+        """Return True if a child is new, and the step has not requested all earlier ones."""
+        return bool(self._unrequested) and child_id not in self._known
+
+    async def check(self, scope: Scope, pipeline: Pipeline) -> None:
+        """Return when a new child may start. Runs on the host's event loop.
+
+        Raises:
+            NonRetryableError: A human chose to fail the step.
+        """
+        effects = {}
+        for child in list(self._unrequested.values()):
+            if child.id in self._unrequested and (text := await self._effects_of(child, pipeline)):
+                effects[child.id] = text
+        await _wait_while_active(self._execution, lambda: not self._unrequested.keys().isdisjoint(effects))
+        skipped = sorted(self._unrequested.keys() & effects.keys())
+        if not skipped:
+            return
+        names = abbreviated("; ".join(effects[one] for one in skipped), _MAX_LIST_CHARS)
+        text = f"A new child run would replace an earlier one, and may repeat its effects: {names}. Continue anyway?"
+        question_id = digest_of_parts(b"replaced", *skipped)[:16]
+        if await request_answer(self._execution, scope, question_id, Question(text, ("continue", "fail"))) == "fail":
+            raise NonRetryableError(f"a new child run could repeat the effects of an earlier one ({names}), and a reviewer stopped it")
+
+    async def _effects_of(self, child: KnownChild, pipeline: Pipeline) -> str:
+        """Describe the effects that a child has performed or may perform, or return ""."""
+        if child.id not in self._effects:
+            self._effects[child.id] = await self._read_effects(child, pipeline)
+        return self._effects[child.id]
+
+    async def _read_effects(self, child: KnownChild, pipeline: Pipeline) -> str:
+        record = await self._execution.read(child.position)
+        has_actions = record.details is not None and record.details.actions is not None
+        if record.stage == "ended" and not has_actions:
+            return ""
+        try:
+            result = await self._execution.recorder.child_result(pipeline, record.name)
+        except (RunNotFound, RunExpired) as error:
+            was_never_created = isinstance(error, RunNotFound) and not has_actions
+            return "" if was_never_created else f"{record.name} has expired"
+        if result.effects:
+            return f"{record.name} performed {', '.join(dict.fromkeys(repr(effect.name) for effect in result.effects))}"
+        return f"{record.name} is still running" if result.status == "running" else ""
+
+
 class EffectHistory:
     """The effects that a step has performed in earlier executions, and whether this execution has requested them again.
 
@@ -91,10 +171,12 @@ class EffectHistory:
         earlier: The effects that a rollback, fork or fresh retry removed from the journal.
         succeeded: The ids of the effects that are known to have a result.
         started: The calls with which this execution has started effects, by effect id.
+        children: The same for the step's child runs.
     """
 
-    def __init__(self, execution: Execution, known: Sequence[KnownEffect]) -> None:
+    def __init__(self, execution: Execution, known: Sequence[KnownEffect], children: Sequence[KnownChild]) -> None:
         self._execution = execution
+        self.children = _ChildHistory(execution, children)
         self.earlier = [effect for effect in known if not effect.path]
         self.succeeded = {effect.id for effect in known if effect.is_over and not effect.has_failed}
         self.started: dict[bytes, Scope] = {}
@@ -108,6 +190,7 @@ class EffectHistory:
 
     def note_replay(self, path: bytes) -> bool:
         """Note that the step requests the recorded outcome at `path`. Return True if that outcome covers an effect."""
+        self.children.note_replay(path)
         for effect_id in self._within.get(path, ()):
             self._unrequested.pop(effect_id, None)
         return path in self._within
@@ -123,11 +206,9 @@ class EffectHistory:
         Raises:
             NonRetryableError: The human chose to fail the step.
         """
-        execution, idle_s = self._execution, 0.0
-        while may_wait and self._unrequested and idle_s < execution.idle_limit_s():
-            deliveries = execution.deliveries
-            await execution.sleep(IDLE_TICK_S)
-            idle_s = idle_s + IDLE_TICK_S if deliveries == execution.deliveries else 0.0
+        execution = self._execution
+        if may_wait:
+            await _wait_while_active(execution, lambda: bool(self._unrequested))
         skipped = list(self._unrequested.values())
         if not skipped:
             return
@@ -342,6 +423,8 @@ class ChildCall(_RunOnce):
         """See `StepCall.produce`."""
         await self.check_course()
         execution, bridge = self.execution, self.bridge
+        if self.history.children.may_replace(self.effect.id):
+            await bridge.on_host(self.history.children.check(self.scope, self._intercepted_pipeline()))
         reply = await bridge.on_host(execution.request(self.event("began")))
         # A fork shares the ids of child runs with its origin.
         mode: ChildMode = "start" if reply.used is None and not execution.host.ctx.keys_of else "retry"
@@ -361,10 +444,14 @@ class ChildCall(_RunOnce):
         await self.deliver(self.event("ended" if outcome.error is None else "void", outcome, used=self._used))
         return outcome
 
+    def _intercepted_pipeline(self) -> Pipeline:
+        interceptor = self.execution.interceptor
+        return self._pipeline if interceptor is None else interceptor.child(self._pipeline)
+
     async def _run_child(self, reply: CallAcknowledged, mode: ChildMode) -> RunResult:
         """Return the child's final result and charge its cost. If the child waits, the step is suspended."""
         execution, run_id = self.execution, self.spec.name
-        pipeline = self._pipeline if execution.interceptor is None else execution.interceptor.child(self._pipeline)
+        pipeline = self._intercepted_pipeline()
         token = agent_step.set(None)
         intercepted = current_interceptor.set(execution.interceptor)  # the calling thread may lack the step's context
         try:

@@ -57,6 +57,9 @@ class Recorder(Protocol):
     async def run(self, pipeline: Pipeline, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode) -> RunResult:
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 
+    async def child_result(self, pipeline: Pipeline, run_id: str) -> RunResult:
+        """Return the state of an earlier child; see `ChildRuns.result`."""
+
 
 class HostedAttempt(Protocol):
     """The running step that an execution belongs to. It is used on the host's event loop."""

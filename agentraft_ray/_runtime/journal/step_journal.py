@@ -67,7 +67,7 @@ class StepJournal:
         self._children = children
         self._restriction = restriction
         self._ctx = execution.host.ctx
-        self._history = EffectHistory(execution, replay.effects)
+        self._history = EffectHistory(execution, replay.effects, replay.children)
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._count = 0
@@ -152,6 +152,7 @@ class StepJournal:
         expected = None if returns is Any else OutputType.of_annotation(returns)
         if expected is not None and expected.unkept:
             raise TypeError(f"returns must be a type that a step can return, got {returns!r:.100}: {expected.unkept}")
+        self._history.children.note_request(effect.id)
         kind = functools.partial(ChildCall, pipeline=pipeline, task=task, expected=expected, effect=effect, history=self._history)
         return self._start(kind, scope, spec)
 

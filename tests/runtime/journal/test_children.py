@@ -13,8 +13,8 @@ import pytest
 from agentraft_ray import AgentRaftError, Coordinator, InMemoryCheckpointStore, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.client import Client
-from agentraft_ray.errors import StoreUnavailable
-from tests.runtime.journal.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
+from agentraft_ray.errors import NonRetryableError, StoreUnavailable
+from tests.runtime.journal.helpers import TASK, Service, coordinator_for, rejects_drafts, run_with_answers
 
 
 async def buy(ctx: StepContext) -> str:
@@ -270,3 +270,78 @@ async def test_children_that_start_together_get_their_own_replies() -> None:
     async with coordinator_for(fan_out) as coordinator:
         assert (await coordinator.run(TASK)).output == ["done", "flaky", "new"]
     assert sorted(ran) == ["done", "flaky", "flaky", "new"]
+
+
+def refunding(service: Service, version: str = "", ending: str = "succeeds") -> Pipeline:
+    async def refund(ctx: StepContext) -> str:
+        if ending != "has no effect":
+            await ctx.once("refund", service, "order")
+        if ending == "fails":
+            raise NonRetryableError("no reply")
+        return "refunded" if ending == "succeeds" else await ctx.ask("Reply?")
+
+    return Pipeline([Step("refund", refund, version=version)], "refund")
+
+
+def running(*children: Pipeline, name: str = "parent") -> Step:
+    async def step(ctx: StepContext) -> list[str]:
+        return [await ctx.run(child, Task("Refund")) for child in children]
+
+    return Step(name, step, max_retries=0, max_errors=0)
+
+
+@pytest.mark.parametrize("ending", ["succeeds", "fails", "waits"])
+@pytest.mark.parametrize("name", ["parent", "renamed"])
+async def test_fork_asks_before_a_changed_child_repeats_an_effect(ending: str, name: str) -> None:
+    store, service, first = InMemoryCheckpointStore(), Service(), Step("first", lambda _: "done")
+    await run_with_answers(coordinator_for(first, running(refunding(service, "1", ending)), store=store))
+    async with coordinator_for(first, running(refunding(service, "2"), name=name), store=store) as coordinator:
+        fork = await coordinator.fork(await coordinator.fork(TASK.id, "first"), "first")
+        result = await coordinator.resume(fork)
+        assert service.calls == ["order"]
+        assert "'refund'" in result.waiting_for[0]
+        assert [effect.name for effect in result.effects] == ["refund"]
+        await coordinator.answer(fork, "fail")
+        assert (await coordinator.resume(fork)).status == "failed"
+    assert service.calls == ["order"]
+
+
+@pytest.mark.parametrize(("answer", "refunds"), [("fail", 1), ("continue", 2)])
+async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(answer: str, refunds: int) -> None:
+    service = Service()
+    child = refunding(service)
+
+    async def step(ctx: StepContext) -> str:
+        await ctx.run(child, Task(f"Refund. {ctx.hint}"))
+        return "done" if ctx.hint else "draft"
+
+    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), answer)
+    assert (result.success, len(service.calls)) == (answer == "continue", refunds)
+
+
+async def test_fork_replaces_a_child_without_effects_and_adds_another() -> None:
+    store, service = InMemoryCheckpointStore(), Service()
+    kept = refunding(service)
+    await run_with_answers(coordinator_for(running(kept, refunding(service, "1", "has no effect")), store=store))
+    async with coordinator_for(running(kept, refunding(service, "2")), store=store) as coordinator:
+        assert (await coordinator.resume(await coordinator.fork(TASK.id, "parent"))).success
+    assert len(service.calls) == 2
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("is_origin_cancelled", [False, True])
+async def test_answer_to_an_inherited_child_wakes_the_fork(depth: int, is_origin_cancelled: bool) -> None:
+    store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
+    step = Step("furnish", furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")))
+    async with coordinator_for(step, store=store) as coordinator:
+        await coordinator.run(TASK)
+        child = await waiting_child(coordinator)
+        if is_origin_cancelled:
+            await coordinator.cancel(TASK.id)
+        fork = await coordinator.fork(TASK.id, "furnish")
+        assert (await coordinator.resume(fork)).is_parked
+        assert not await store.inbox(fork)
+        await Client(store).answer(child, "oak")
+        assert await store.inbox(fork)
+        assert (await Client(store).ancestors(child))[-1] == (fork if is_origin_cancelled else TASK.id)
+        assert (await coordinator.resume(fork)).output == "bought oak"
