@@ -255,7 +255,8 @@ class BatchDriver:
             for entry in entries:
                 if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
                     started.set_result(entry)
-            works = [_Work(entry) for entry in await self._continuable(entries, is_first=False)]
+            found = await self._continuable(entries, is_first=False)
+            works = [_Work(entry) for entry in found if entry.position not in self._rows]  # the window may have taken some meanwhile
             self._rows |= {work.entry.position: work for work in works}
             await asyncio.gather(*(self._follow(str(work.entry.position), _stop_following) for work in works))
 
@@ -318,7 +319,9 @@ class BatchDriver:
         try:
             while not running.done():
                 work.woken = asyncio.get_running_loop().create_future()
-                if (wait := work.wait) is not None and await self._must_leave(run_id, wait):
+                wait = work.wait
+                is_stuck = wait is not None and self._is_stuck(wait)
+                if wait is not None and is_stuck and run_id in await undecided(self._client.store, [run_id]):
                     await _cancel(running)
                     cause, reason = wait_text(wait.waits)
                     is_blocked = wait.resume_at is None and not is_for_people(wait.waits)
@@ -328,7 +331,8 @@ class BatchDriver:
                     seen = wait
                     await self._record(work, **({} if wait.stop else {"status": "running"}))
                     on_waiting(wait)
-                await work.woken
+                # If another process is trying a stuck run, this one is not told when it waits again.
+                await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
         finally:
             await _cancel(running)
         work.on_end()
@@ -337,10 +341,9 @@ class BatchDriver:
             result.raise_for_error()
         await self._record(work, status="waiting")
 
-    async def _must_leave(self, run_id: str, wait: RunWait) -> bool:
+    def _is_stuck(self, wait: RunWait) -> bool:
         """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
-        is_stuck = wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
-        return is_stuck and run_id in await undecided(self._client.store, [run_id])
+        return wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
 
     async def _record(self, work: _Work, **overrides: Any) -> None:
         outcome = await read_outcome(self._client, self._table.run_id(work.entry))

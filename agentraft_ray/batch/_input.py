@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import decimal
 import gzip
 import io
 import itertools
@@ -40,6 +41,7 @@ __all__ = ["BatchInput", "InputRow", "RowReader", "key_of", "text_of_id"]
 
 _MAX_CHUNK_S = 0.05  # a slow source delays the rows that it has already produced by no more than one row
 _MAX_ID_CHARS = 1_000
+_MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
 _FORMATS = {".parquet": "parquet", ".pq": "parquet", ".jsonl": "jsonl", ".ndjson": "jsonl", ".csv": "csv", ".tsv": "tsv"}
 _SORTED = Codec(sort_keys=True)
@@ -85,18 +87,33 @@ def text_of_id(value: object) -> str | None:
 
     The ids 7, 7.0 and "7" are equal, because the type of a column changes with the file format.
 
+    Raises:
+        InvalidConfig: The id is a float that may have been rounded.
+
     >>> [text_of_id(value) for value in (7, 7.0, "7", ("eu", 7), float("nan"), "")]
     ['7', '7', '7', '["eu", 7]', None, None]
     """
     value = _cell(value)
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
-    plain = value if isinstance(value, str) else json_value(decode_output(encode_output(value)))
+    if isinstance(value, float) and abs(value) >= _MAX_EXACT_FLOAT:
+        raise InvalidConfig(f"An id that is a float must be below 2**53, got {value!r}. Read the column as text or as nullable integers.")
+    if isinstance(value, decimal.Decimal) and value.is_finite() and value == value.to_integral_value():
+        value = f"{value.to_integral_value():f}"
+    plain = value if isinstance(value, str) else json_value(_canonical(decode_output(encode_output(value))))
     if plain is None or plain == "":
         return None
     text = str(plain) if isinstance(plain, str) else json.dumps(plain, ensure_ascii=False, sort_keys=True)
     text = text.encode(errors="backslashreplace").decode()
     return text if len(text) <= _MAX_ID_CHARS else f"{text[:_MAX_ID_CHARS]}#{digest_of_parts(text.encode()).hex()[:24]}"
+
+
+def _canonical(value: Any) -> Any:
+    """Convert whole floats to integers, because one null turns a pandas column into floats."""
+    kind = type(value)
+    if kind is float:
+        return int(value) if value.is_integer() and abs(value) < _MAX_EXACT_FLOAT else value
+    if kind is dict:
+        return {name: _canonical(item) for name, item in value.items()}
+    return kind(map(_canonical, value)) if kind is list or kind is tuple else value
 
 
 class RowReader:
@@ -159,7 +176,7 @@ class RowReader:
                 row_id = text_of_id(task.inputs.get(column) if column else task.id)
                 task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
-                data = _SORTED.encode([stored.goal, decode_output(stored.inputs)])
+                data = _SORTED.encode([stored.goal, _canonical(decode_output(stored.inputs))])
         except AgentRaftError as error:
             problem, data = error_text(error), _stable_text(record).encode(errors="replace")
         content = digest_of_parts(salt, data)[:12]
@@ -168,7 +185,7 @@ class RowReader:
                 problem = ("MissingId", f"The row has no value in {column or 'Task.id'!r}.")
             else:
                 assert task is not None
-                row_id = digest_of_parts(_SORTED.encode(decode_output(encode_output(task.inputs, TASK_INPUTS)))).hex()[:24]
+                row_id = digest_of_parts(_SORTED.encode(_canonical(decode_output(encode_output(task.inputs, TASK_INPUTS))))).hex()[:24]
                 task = Task(task.goal, task.inputs, row_id)
         identity = f"\0{content.hex()}" if row_id is None else row_id
         occurrence = self._count(key_of(salt, identity))
@@ -266,7 +283,8 @@ def _open(source: Any) -> tuple[int | None, Iterator[Any]]:
     if _is_instance(source, "pyarrow", "RecordBatchReader"):
         return None, _arrow_records(source)
     if _is_instance(source, "ray.data", "Dataset"):
-        return None, _arrow_records(source.iter_batches(batch_size=CHUNK_ROWS, batch_format="pyarrow"))
+        # With a batch size, Ray joins blocks, which fails or converts values if their types differ.
+        return None, _arrow_records(source.iter_batches(batch_size=None, batch_format="pyarrow"))
     is_other_table = hasattr(source, "__arrow_c_stream__") or hasattr(source, "__dataframe__")  # iterating it would yield columns
     if isinstance(source, (Mapping, bytes)) or is_other_table or not isinstance(source, Iterable):
         kinds = "an iterable of rows, a path, a pandas or Arrow table, or a Ray Dataset"
@@ -289,6 +307,8 @@ def _frame_records(frame: Any) -> Iterator[Any]:
 
 def _arrow_records(batches: Iterable[Any]) -> Iterator[Any]:
     for batch in batches:
+        if len(set(names := batch.schema.names)) < len(names):
+            raise InvalidConfig(f"The columns of a table must be unique, got {names!r:.500}.")
         for start in range(0, len(batch), CHUNK_ROWS):
             part = batch.slice(start, CHUNK_ROWS)
             try:
@@ -383,12 +403,29 @@ def _jsonl_records(lines: Iterable[str], name: str) -> Iterator[Any]:
 
 def _csv_records(lines: Iterable[str], file: _File) -> Iterator[Any]:
     csv.field_size_limit(max(csv.field_size_limit(), _MAX_CSV_FIELD_CHARS))
-    reader = csv.reader(lines, delimiter="\t" if file.format == "tsv" else ",")
-    header = next(reader, [])
+    # Without `strict`, a stray quote silently joins the following rows into one field.
+    reader = csv.reader(lines, delimiter="\t" if file.format == "tsv" else ",", strict=True)
+    try:
+        header = next(reader, [])
+    except csv.Error as error:
+        raise InvalidConfig(f"The header of {file.name} must be valid CSV, got the error: {error}. Correct its quotes.") from error
     if len(set(header)) < len(header):
         raise InvalidConfig(f"The columns of {file.name} must be unique, got {header!r:.500}.")
-    for cells in filter(None, reader):
-        if len(cells) == len(header):
+    while True:
+        first = reader.line_num + 1
+        try:
+            cells = next(reader)
+        except StopIteration:
+            return
+        except csv.Error as error:
+            place = _place(first, reader.line_num, file.name)
+            yield _Unreadable(f"{place} cannot be read, probably because of a stray quote: {error}.", place)
+            continue
+        if cells and len(cells) == len(header):
             yield dict(zip(header, cells, strict=True))
-        else:
-            yield _Unreadable(f"Line {reader.line_num} of {file.name} has {len(cells)} fields instead of {len(header)}.", repr(cells))
+        elif cells:
+            yield _Unreadable(f"{_place(first, reader.line_num, file.name)} has {len(cells)} fields instead of {len(header)}.", repr(cells))
+
+
+def _place(first: int, last: int, name: str) -> str:
+    return f"Line {first} of {name}" if first == last else f"The record in lines {first} to {last} of {name}"

@@ -183,3 +183,33 @@ async def test_s3_in_and_out(s3: str) -> None:
         await batch_of(coordinator, f"{s3}/in/").run(output=f"{s3}/out/")
     assert [file.name for file in location.files("out")] == ["out/part-00000.parquet"]
     assert pq.read_table(pa.BufferReader(location.read("out/part-00000.parquet")))["id"].to_pylist() == ["0", "1", "2", "3"]
+
+
+@pytest.mark.parametrize(("name", "text"), [("in.csv", '1,a\n2,"b\n3,c\n4,d\n'), ("in.tsv", '1\ta\n2\t"b\n3\tc\n4\t"d"\n')])
+async def test_stray_quote_does_not_hide_rows(name: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / name).write_text(("id,text\n" if name == "in.csv" else "id\ttext\n") + text)
+    async with coordinator_of(Step("echo", echo)) as coordinator:
+        batch = batch_of(coordinator, tmp_path / name)
+        await batch.run()
+        good, bad = await batch.rows()
+    assert (good.status, bad.cause) == ("succeeded", "UnreadableRow")
+    assert "lines 3 to 5" in bad.reason
+
+
+@pytest.mark.parametrize("id_column", ["id", None])
+async def test_rows_do_not_change_when_a_null_turns_integers_into_floats(id_column: str | None) -> None:
+    shop, rows = Shop(), [{"id": 1, "amount": 5}, {"id": None, "amount": None}]
+    async with coordinator_of(*shop.steps()) as coordinator:
+        await batch_of(coordinator, pd.DataFrame(rows[:1]), id_column=id_column).run()
+        status = await batch_of(coordinator, pd.DataFrame(rows), id_column=id_column).run()
+    assert (status.total, status.input_changed) == (2, 0)
+
+
+async def test_numeric_ids_are_exact() -> None:
+    rows = [{"id": one} for one in (10, Decimal("10.00"), Decimal("1E+1"), float(2**60 + 1))]
+    assert await outputs_of(rows) == [{"id": 10}, "DuplicateId", "DuplicateId", "InvalidConfig"]
+
+
+async def test_repeated_arrow_column_is_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="must be unique"):
+        await outputs_of(pa.table([[1], [2], [3]], names=["id", "amount", "amount"]))

@@ -9,7 +9,8 @@ import httpx2
 import openai
 import pytest
 
-from agentraft_ray import Budget, Cost, ErrorType, InMemoryCheckpointStore, Limits, Step, StepContext, VerificationResult
+from agentraft_ray import Budget, Cost, ErrorType, InMemoryCheckpointStore, Limits, Step, StepContext, Task, VerificationResult
+from agentraft_ray._runtime.window import undecided
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
@@ -163,6 +164,31 @@ async def test_broken_verifier_pauses_the_batch() -> None:
         status = await batch_of(coordinator, tickets(20), max_concurrency=2).run()
     assert (status.pause_kind, status.failed, status.running) == ("blocked", 0, 0)
     assert "invalid key" in status.reason
+
+
+async def test_row_that_needs_a_repair_is_left_after_another_process_has_tried_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, is_checked, tries = InMemoryCheckpointStore(), asyncio.Event(), list[asyncio.Task[Any]]()
+
+    async def broken(_: object) -> VerificationResult:
+        if tries:
+            await is_checked.wait()
+        return VerificationResult.fault("invalid key")
+
+    async def undecided_during_a_try(_: object, run_ids: list[str]) -> set[str]:
+        if not tries:
+            tries.append(asyncio.create_task(other.resume(run_ids[0])))
+            await until(lambda: store.table.runs[run_ids[0]].status == "open")
+        found = await undecided(store, run_ids)
+        is_checked.set()
+        return found
+
+    monkeypatch.setattr("agentraft_ray.batch._driver.undecided", undecided_during_a_try)
+    limits = Limits(verifier_retry_delay_s=0, verifier_park_retry_s=3600)
+    one, other = (coordinator_of(*Shop().steps(), store=store, verifier=CallableVerifier(broken), limits=limits) for _ in range(2))
+    async with one, other, asyncio.timeout(30):
+        await other.submit(Task("Keep the lease alive"))
+        assert (await batch_of(one, tickets(1)).run()).waiting == 1
+        await asyncio.gather(*tries)
 
 
 async def test_breaker_that_stays_open_pauses_the_batch(monkeypatch: pytest.MonkeyPatch) -> None:

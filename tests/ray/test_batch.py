@@ -6,6 +6,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
 import pytest
 import ray.data
 
@@ -53,3 +54,12 @@ def test_batch_is_decided_retried_and_exported(cluster: Cluster, tmp_path: Path)
     [table] = ray.get(dataset.to_arrow_refs())
     assert table["output"].to_pylist() == ["first", "second", "second", None]
     assert sorted((tmp_path / "refunds").read_text().split()) == ["0", "1", "2", "3"]
+
+
+def test_dataset_whose_blocks_have_different_types_is_input(cluster: Cluster) -> None:
+    blocks = [pa.table({"id": [1, 2**60 + 1], "note": [None, None]}), pa.table({"id": ["a", None], "note": [["x"], []]})]
+    coordinator = wrap(Pipeline([Step("echo", lambda ctx: ctx.task.inputs["note"] or "none")]), store="memory")
+    batch = coordinator.batch(ray.data.from_arrow(blocks), name="blocks", id_column="id", goal="Answer")
+    batch.run()
+    expected = [("1", "none"), (str(2**60 + 1), "none"), ("a", ["x"]), (None, None)]
+    assert sorted([(row.id, row.output) for row in batch.rows()], key=str) == sorted(expected, key=str)
