@@ -8,7 +8,6 @@ from typing import Annotated
 from fastapi import APIRouter, Depends, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
 
-from agentraft_ray._runtime.commands import push, wake_command
 from agentraft_ray.batch import BatchState, PauseKind, RowFilter, RowStatus
 from agentraft_ray.batch._table import Entry
 from agentraft_ray.errors import AgentRaftError, StoreError
@@ -183,7 +182,7 @@ async def approve_batch_rows(
     """Approve the outputs and step starts that rows wait for, under the server's rules for approvers. Questions are not answered."""
     client = services.client
 
-    async def approve_row(entry: Entry, run_id: str | None) -> str | None:
+    async def approve_row(_: Entry, run_id: str | None) -> str | None:
         if run_id is None:
             return "The row has not run."
         run = await client.view(run_id, steps_count=0)
@@ -200,9 +199,6 @@ async def approve_batch_rows(
             details = {"by": who.name, "note": selection.note, "digest": wait.digest, "command_id": command_id}
             missing = max(missing, await approve(client, services.approvers, wait.run_id, wait.step, **details))
             await notify(services, wait.run_id)
-        if entry.shares_children:  # a child that a fork has taken over names the earlier run as its parent
-            await push(client.logs, run_id, wake_command())
-            await notify(services, run_id)
         return f"Your approval was recorded, and {missing} more must approve." if missing else None
 
     return await _for_each(services, who, batch, selection, ("waiting", "failed"), approve_row)
