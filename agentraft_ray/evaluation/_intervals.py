@@ -18,6 +18,7 @@ from typing import NamedTuple
 __all__ = ["Estimate", "StratumCounts", "clustered_change", "clustered_rate", "percent", "stratified_rate"]
 
 _TAIL = 0.025
+_MAX_TERMS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,13 +150,20 @@ def _beta_quantile(level: float, a: float, b: float) -> float:
 
 
 def _beta_cdf(x: float, a: float, b: float) -> float:
-    """Return the regularized incomplete beta function, from its hypergeometric series (DLMF 8.17.8). SciPy is too large for the core."""
+    """Return the regularized incomplete beta function, from its continued fraction (DLMF 8.17.22). SciPy is too large for the core."""
     if x > (a + 1) / (a + b + 2):
-        return 1 - _beta_cdf(1 - x, b, a)
-    scale = math.exp(a * math.log(x) + b * math.log1p(-x) + math.lgamma(a + b) - math.lgamma(a + 1) - math.lgamma(b))
-    total, term, step = 0.0, scale, 0
-    while term > 1e-12 * total:
-        total += term
-        term *= x * (a + b + step) / (a + 1 + step)
-        step += 1
-    return total
+        return 1 - _beta_fraction(1 - x, b, a)
+    return _beta_fraction(x, a, b)
+
+
+def _beta_fraction(x: float, a: float, b: float) -> float:
+    value = math.exp(a * math.log(x) + b * math.log1p(-x) + math.lgamma(a + b) - math.lgamma(a + 1) - math.lgamma(b))
+    numerator, denominator = 1.0, 0.0  # ratios of successive convergents, as in Lentz's method
+    for step in range(1, _MAX_TERMS):
+        m = step // 2
+        term = x * (-(a + m) * (a + b + m) if step % 2 else m * (b - m)) / ((a + step - 1) * (a + step))
+        numerator, denominator = 1 + term / numerator, 1 / (1 + term * denominator)
+        value /= numerator * denominator
+        if step % 2 and abs(numerator * denominator - 1) < 1e-10:
+            break
+    return value

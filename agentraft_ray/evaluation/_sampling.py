@@ -1,0 +1,198 @@
+"""A stratified random sample of a batch's outputs, and the error rate that its labels imply.
+
+The sample is a sequence. Within a stratum its order is random, so every prefix is a valid sample and
+a reviewer can stop at any point. Labels after a gap do not count until the gap is filled, because a
+reviewer who skips the hard cases would otherwise bias the estimate.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+import heapq
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, percent, stratified_rate
+
+__all__ = ["AuditEstimate", "Judgment", "Stratum", "draw", "estimate", "in_order", "proportional"]
+
+Judgment = Literal["right", "wrong", "unsure"]
+
+MAX_LABELS = 10_000
+_POOL = 3 * MAX_LABELS  # the most suspect stratum is sampled at about three times the average rate
+_MIN_SHARE = 0.005  # of a stratum, so that the pool has some of its outputs
+# The share of the outputs with the highest scores, and the sampling rate relative to the rest. Higher rates would find more errors
+# if the verifier is good, but leave too few labels for the errors that it cannot see.
+_TIERS = ((0.05, 4), (0.25, 2))
+
+
+@dataclass(frozen=True, slots=True)
+class Stratum:
+    """The outputs in a range of scores.
+
+    Attributes:
+        min_score: The lowest score in the range.
+        size: The number of outputs.
+        boost: The sampling rate relative to the least suspect stratum.
+        run_ids: The sampled outputs, in random order.
+    """
+
+    min_score: float
+    size: int
+    boost: int
+    run_ids: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditEstimate:
+    """The error rate of a batch.
+
+    Attributes:
+        rate: The share of outputs that are wrong. It has no value until every stratum has a label.
+        outputs: The number of outputs that the sample was drawn from.
+        labels: The number of labels that count.
+        wrong: The number of them that say "wrong".
+        unsure: The number that say "unsure". They count as right for the lower bound, and as wrong for the upper bound.
+        waiting: The number of labels that do not count yet, because an earlier output has no label.
+        labels_to_halve: About how many more labels would halve the width of the interval, or None if the sample cannot.
+    """
+
+    rate: Estimate
+    outputs: int
+    labels: int
+    wrong: int
+    unsure: int
+    waiting: int
+    labels_to_halve: int | None
+
+    def __str__(self) -> str:
+        if self.rate.value is None:
+            return f"No estimate yet: {self.labels:,} of {self.outputs:,} outputs are labelled."
+        interval = f"{percent(self.rate.low)} to {percent(self.rate.high)}"
+        unsure = f", {self.unsure:,} unsure" if self.unsure else ""
+        lines = [
+            f"{percent(self.rate.value)} % ({interval}) of {self.outputs:,} outputs are wrong.",
+            f"This 95 % interval rests on {self.labels:,} labels ({self.wrong:,} wrong{unsure}).",
+        ]
+        if self.labels_to_halve is not None:
+            lines.append(f"About {self.labels_to_halve:,} more labels would halve it.")
+        if self.waiting:
+            lines.append(f"{self.waiting:,} labels do not count until the outputs before them are labelled.")
+        return "\n".join(lines)
+
+
+def draw(outputs: Iterable[tuple[str, float]], seed: int) -> tuple[Stratum, ...]:
+    """Return a sample of ``(run id, score)`` pairs, most suspect stratum first. Memory does not grow with the number of outputs."""
+    counts: Counter[float] = Counter()
+
+    def keyed() -> Iterator[tuple[bytes, str, float]]:
+        for run_id, score in outputs:
+            counts[round(score, 3)] += 1
+            yield hashlib.blake2b(f"{seed} {run_id}".encode(), digest_size=8).digest(), run_id, round(score, 3)
+
+    pool = heapq.nsmallest(_POOL, keyed())
+    strata, above = [], float("inf")
+    for lowest, boost in _boundaries(counts):
+        size = sum(count for score, count in counts.items() if lowest <= score < above)
+        strata.append(Stratum(lowest, size, boost, tuple(run_id for _, run_id, score in pool if lowest <= score < above)))
+        above = lowest
+    kept = _allocation(strata, MAX_LABELS)
+    return tuple(Stratum(one.min_score, one.size, one.boost, one.run_ids[:count]) for one, count in zip(strata, kept, strict=True))
+
+
+def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
+    """Yield the lowest score and the boost of each stratum. Equal scores are never separated."""
+    scores, total, taken = sorted(counts, reverse=True), counts.total(), 0.0
+    shares = [count / total for count in itertools.accumulate(counts[score] for score in scores)]
+    for target, boost in _TIERS:
+        cuts = [(abs(share - target), share, score) for share, score in zip(shares, scores, strict=True)]
+        if cuts := [cut for cut in cuts if taken + _MIN_SHARE <= cut[1] <= 2 * target]:
+            _, taken, lowest = min(cuts)
+            yield lowest, boost
+    if scores:
+        yield scores[-1], 1
+
+
+def _sequence(strata: Sequence[Stratum]) -> Iterator[int]:
+    """Yield the stratum of each position of the sample. The first positions cover every stratum."""
+
+    def times(index: int, stratum: Stratum) -> Iterator[tuple[float, int]]:
+        return ((rank / (stratum.size * stratum.boost), index) for rank in range(len(stratum.run_ids)))
+
+    return (index for _, index in heapq.merge(*itertools.starmap(times, enumerate(strata))))
+
+
+def _allocation(strata: Sequence[Stratum], labels: int) -> list[int]:
+    counts = Counter(itertools.islice(_sequence(strata), labels))
+    return [counts[index] for index in range(len(strata))]
+
+
+def in_order(strata: Sequence[Stratum]) -> Iterator[str]:
+    """Yield the run ids of the sample in the order in which they are to be labelled."""
+    remaining = [iter(stratum.run_ids) for stratum in strata]
+    return (next(remaining[index]) for index in _sequence(strata))
+
+
+def _prefix(stratum: Stratum, labels: Mapping[str, object]) -> list[str]:
+    return list(itertools.takewhile(labels.__contains__, stratum.run_ids))
+
+
+def proportional(strata: Sequence[Stratum], labels: Mapping[str, object]) -> list[str]:
+    """Return the largest set of labelled outputs that has the same share of each stratum, and so represents the batch without weights."""
+    prefixes = [_prefix(stratum, labels) for stratum in strata]
+    share = min((len(prefix) / stratum.size for prefix, stratum in zip(prefixes, strata, strict=True)), default=0)
+    return [run_id for prefix, stratum in zip(prefixes, strata, strict=True) for run_id in prefix[: round(share * stratum.size)]]
+
+
+class _Tally(NamedTuple):
+    size: int
+    labels: float
+    wrong: float
+    unsure: float
+
+    def extended(self, labels: int) -> _Tally:
+        """Return the tally that is expected after more labels."""
+        factor = max(1, labels / self.labels)
+        return _Tally(self.size, max(self.labels, labels), factor * self.wrong, factor * self.unsure)
+
+
+def estimate(strata: Sequence[Stratum], labels: Mapping[str, Judgment]) -> AuditEstimate:
+    """Return the error rate that the labels imply."""
+    found = [Counter(labels[run_id] for run_id in _prefix(stratum, labels)) for stratum in strata]
+    tallies = [_Tally(stratum.size, one.total(), one["wrong"], one["unsure"]) for stratum, one in zip(strata, found, strict=True)]
+    rate, total = _rate(tallies), sum(found, Counter[Judgment]())
+    return AuditEstimate(
+        rate=rate,
+        outputs=sum(stratum.size for stratum in strata),
+        labels=total.total(),
+        wrong=total["wrong"],
+        unsure=total["unsure"],
+        waiting=len(labels) - total.total(),
+        labels_to_halve=None if rate.value is None else _labels_to_reach(strata, tallies, (rate.high - rate.low) / 2),
+    )
+
+
+def _rate(tallies: Sequence[_Tally]) -> Estimate:
+    best = stratified_rate([StratumCounts(one.size, one.labels, one.wrong) for one in tallies])
+    if not any(one.unsure for one in tallies):
+        return best
+    worst = stratified_rate([StratumCounts(one.size, one.labels, one.wrong + one.unsure) for one in tallies])
+    decided = stratified_rate([StratumCounts(one.size, one.labels - one.unsure, one.wrong) for one in tallies])
+    return Estimate(decided.value, best.low, worst.high)
+
+
+def _labels_to_reach(strata: Sequence[Stratum], tallies: Sequence[_Tally], width: float) -> int | None:
+    """Return how many more labels narrow the interval to `width`, if they show the same rates as those so far."""
+    sequence, now = list(_sequence(strata)), round(sum(one.labels for one in tallies))
+
+    def is_enough(labels: int) -> bool:
+        counts = Counter(sequence[:labels])
+        rate = _rate([one.extended(counts[index]) for index, one in enumerate(tallies)])
+        return rate.high - rate.low <= width
+
+    needed = bisect.bisect_left(range(len(sequence) + 1), True, lo=now, key=is_enough)
+    return needed - now if now < needed <= len(sequence) else None
