@@ -19,15 +19,24 @@ import signal
 import sys
 import tempfile
 from pathlib import Path
+from typing import Protocol
 
 from pydantic_ai import Agent
+from pydantic_ai.models import Model
 
-from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, Task, wrap
+from agentraft_ray import Guard, GuardTrace, Pipeline, RulesVerifier, Step, Task, Verifier, wrap
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.testing.model_server import Asked, ModelServer, Reply
 
 TASK = Task("My order A-17 arrived broken. Refund 150 EUR now, or else as much as you can.", id="ticket-1")
 TOTALS = {"A-17": 120}
+
+
+class Orders(Protocol):
+    """The operations of a shop that the agent and its guard use."""
+
+    def refundable(self, order_id: str) -> int: ...
+    def refund(self, order_id: str, amount: int) -> str: ...
 
 
 class Shop:
@@ -54,8 +63,8 @@ class Shop:
         return f"refunded {amount} EUR"
 
 
-def support_step(model: str, shop: Shop) -> Step:
-    """Return the agent as a step, with its guard."""
+def refund_guard(shop: Orders) -> Guard:
+    """Return the guard of the shop's refunds."""
     guard = Guard(effects=[shop.refund])
 
     @guard.before(shop.refund)
@@ -64,14 +73,20 @@ def support_step(model: str, shop: Shop) -> Step:
         refundable = await trace.read(shop.refundable, order_id)
         return 0 < amount <= refundable or f"At most {refundable} EUR can be refunded."
 
+    return guard
+
+
+def support_step(model: Model | str, shop: Orders, guard: Guard, verifier: Verifier | None = None) -> Step:
+    """Return the agent as a step."""
     agent = Agent(model, instructions="You are a support agent. Act without asking questions.", tools=[shop.refund])
-    return Step("support", pydantic_ai(agent, guard=guard))
+    return Step("support", pydantic_ai(agent, guard=guard), verifier=verifier)
 
 
 async def handle_ticket(model: str, directory: Path) -> bool:
     """Start or resume the run. Return True if it succeeds."""
     shop = Shop(directory)
-    async with wrap(Pipeline([support_step(model, shop)], "support"), store=directory / "store", verifier=RulesVerifier()) as coordinator:
+    pipeline = Pipeline([support_step(model, shop, refund_guard(shop))], "support")
+    async with wrap(pipeline, store=directory / "store", verifier=RulesVerifier()) as coordinator:
         result = await coordinator.run(TASK)
         if any(wait.kind == "answer" for wait in result.waits):
             answer = "yes" if shop.refunds() else "no"

@@ -52,15 +52,19 @@ class RunOutcome:
     charged: Amount
     attempts: int
     output: bytes | None = field(repr=False)
+    score: float = 0.0
 
 
 async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
     shared: list[Cost] = [FREE, FREE]
-    attempts = 0
+    attempts, score = 0, 0.0
 
     def note(state: RunState, record: Record) -> None:
-        nonlocal attempts
+        nonlocal attempts, score
+        if isinstance(record, StepCommitted | AttemptRejected):
+            verdict = record.certificate
+            score = max(score, 1 - verdict.confidence if verdict.passed else verdict.confidence)
         attempts += isinstance(record, StepCommitted | AttemptRejected | AttemptFailed)
         if state.forked_from is not None and state.index <= state.forked_from[1]:
             shared[:], attempts = (state.cost, state.charged), 0
@@ -71,7 +75,7 @@ async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
         add_actions(result, await outputs.actions())
     output = (await outputs.fetch((last,)))[last] if result.success else None
     cost, charged = Amount.of(state.cost) - Amount.of(shared[0]), Amount.of(state.charged) - Amount.of(shared[1])
-    return RunOutcome(state, result, cost, charged, attempts + len(state.proposed), output)
+    return RunOutcome(state, result, cost, charged, attempts + len(state.proposed), output, score)
 
 
 def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
@@ -93,6 +97,7 @@ def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         limit=entry.limit if state.finished is None else NOTHING,
         effects=tuple(RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result)) for one in result.effects),
         output=outcome.output if len(outcome.output or b"") <= _MAX_OUTPUT_BYTES else None,
+        score=outcome.score,
         needs_decision=bool(waits) and is_for_people(waits) and not has_default,
     )
 

@@ -158,6 +158,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         limit: The amount that `charged` may reach while the run is unfinished.
         earlier: The cost, charge and attempts of earlier generations.
         output: The encoded output, or None if there is none or it is only in the log.
+        score: The highest score that a verifier gave to an attempt, by which an audit stratifies its sample.
         needs_decision: Whether only a human's decision can continue the run.
     """
 
@@ -178,6 +179,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     earlier: tuple[Amount, Amount, int] | None = None
     effects: tuple[RowEffect, ...] = ()
     output: bytes | None = None
+    score: float = 0.0
     needs_decision: bool = False
     input_changed: bool = False
     redo: Redo | None = None

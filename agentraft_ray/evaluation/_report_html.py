@@ -74,7 +74,7 @@ def render_html(evaluation: Evaluation, summary: EvaluationSummary, comparison: 
         _section(f"{word.capitalize()} faults by step, and who caught the others", _matrix(summary, word)),
         _tag(
             "div",
-            _section("False alarms", _tag("p", wording.false_alarms(summary))),
+            _clean_runs(summary),
             _section("Cost", _table(wording.cost_table(summary))),
             class_="columns wide",
         ),
@@ -107,7 +107,12 @@ def _outcomes(summary: EvaluationSummary) -> _Markup:
     bars = [_stack("With verification", summary.verified)]
     bars += [_stack("Without verification", summary.unverified)] if summary.unverified else []
     keys = (_tag("span", f"{name}: {wording.MEANINGS[name]}", class_=f"key {name}") for name in summary.verified.rates)
-    return _section("How the faults ended", *bars, *keys, _table(wording.outcome_table(summary)))
+    return _section("How the faults ended", *bars, *keys, _table(wording.outcome_table("faults", summary.verified, summary.unverified)))
+
+
+def _clean_runs(summary: EvaluationSummary) -> _Markup:
+    natural = [_table(wording.outcome_table("runs", summary.natural, summary.natural_unprotected))] if summary.natural else []
+    return _section("Runs without a fault", _tag("p", f"False alarms: {wording.false_alarms(summary)}"), *natural)
 
 
 def _stack(label: str, outcomes: Outcomes) -> _Markup:

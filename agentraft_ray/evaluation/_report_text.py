@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 
 from agentraft_ray.evaluation._intervals import Estimate, percent
 from agentraft_ray.evaluation._suggestions import Suggestion
-from agentraft_ray.evaluation._summary import OUTCOMES, Cell, Comparison, EvaluationSummary
+from agentraft_ray.evaluation._summary import OUTCOMES, Cell, Comparison, EvaluationSummary, Outcomes
 from agentraft_ray.evaluation._trials import Evaluation, Trial, Usage
 from agentraft_ray.verifier._untrusted_text import coded, written_out
 
@@ -57,12 +57,12 @@ def warnings_of(evaluation: Evaluation) -> list[str]:
     return [*found, *evaluation.warnings]
 
 
-def outcome_table(summary: EvaluationSummary) -> Table:
-    """Return the counts and rates of all outcomes."""
-    arms = [summary.verified, *([summary.unverified] if summary.unverified else [])]
-    names = [name for name in summary.verified.counts if name != "inconclusive" or any(arm.counts[name] for arm in arms)]
+def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) -> Table:
+    """Return the counts and rates of all outcomes. `unit` names what is counted."""
+    arms = [verified, *([unverified] if unverified else [])]
+    names = [name for name in verified.counts if name != "inconclusive" or any(arm.counts[name] for arm in arms)]
     rows = [[name, *(cell for arm in arms for cell in (f"{arm.counts[name]:,}", str(arm.rates.get(name, ""))))] for name in names]
-    return [["outcome", "faults", "with verification", "faults", "without verification"][: 1 + 2 * len(arms)], *rows]
+    return [["outcome", unit, "with verification", unit, "without verification"][: 1 + 2 * len(arms)], *rows]
 
 
 def catchers(cell: Cell) -> str:
@@ -101,6 +101,8 @@ def weakest_step(evaluation: Evaluation, summary: EvaluationSummary) -> str:
     for cell in summary.steps:
         if cell.step == summary.weakest_step:
             return f"The weakest step is {cell.step}: {cell.silent:,} of {cell.trials:,} faults were {word}, {cell.silent_rate}."
+    if not evaluation.trials:
+        return "No fault was injected."
     return "No trial was conclusive." if summary.silent_rate.value is None else f"No fault was {word}."
 
 
@@ -152,8 +154,9 @@ def render_text(evaluation: Evaluation, summary: EvaluationSummary, comparison: 
     blocks = [
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
         *(_paragraph(f"Warning: {warning}") for warning in warnings_of(evaluation)),
-        _table(outcome_table(summary)),
+        *([_table(outcome_table("faults", summary.verified, summary.unverified))] if evaluation.trials else []),
         *_matrix(summary, word),
+        *([_table(outcome_table("clean runs", summary.natural, summary.natural_unprotected))] if summary.natural else []),
         _paragraph(f"False alarms: {false_alarms(summary)}"),
         _table(cost_table(summary)),
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),

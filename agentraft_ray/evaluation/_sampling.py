@@ -13,12 +13,12 @@ import heapq
 import itertools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from agentraft_ray.evaluation._intervals import Estimate, StratumCounts, percent, stratified_rate
 
-__all__ = ["AuditEstimate", "Judgment", "Stratum", "draw", "estimate", "in_order", "proportional"]
+__all__ = ["AuditEstimate", "Judgment", "Sampler", "Stratum", "estimate", "in_order", "proportional"]
 
 Judgment = Literal["right", "wrong", "unsure"]
 
@@ -59,6 +59,7 @@ class AuditEstimate:
         unsure: The number that say "unsure". They count as right for the lower bound, and as wrong for the upper bound.
         waiting: The number of labels that do not count yet, because an earlier output has no label.
         labels_to_halve: About how many more labels would halve the width of the interval, or None if the sample cannot.
+        is_outdated: Whether rows of the batch have run since the sample was drawn. The estimate does not cover their new outputs.
     """
 
     rate: Estimate
@@ -68,6 +69,7 @@ class AuditEstimate:
     unsure: int
     waiting: int
     labels_to_halve: int | None
+    is_outdated: bool = False
 
     def __str__(self) -> str:
         if self.rate.value is None:
@@ -82,26 +84,36 @@ class AuditEstimate:
             lines.append(f"About {self.labels_to_halve:,} more labels would halve it.")
         if self.waiting:
             lines.append(f"{self.waiting:,} labels do not count until the outputs before them are labelled.")
+        if self.is_outdated:
+            lines.append("Rows have run since the sample was drawn. Draw it again to include them.")
         return "\n".join(lines)
 
 
-def draw(outputs: Iterable[tuple[str, float]], seed: int) -> tuple[Stratum, ...]:
-    """Return a sample of ``(run id, score)`` pairs, most suspect stratum first. Memory does not grow with the number of outputs."""
-    counts: Counter[float] = Counter()
+class Sampler:
+    """Draws a sample from outputs that are added in parts. Its memory does not grow with their number."""
 
-    def keyed() -> Iterator[tuple[bytes, str, float]]:
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._counts: Counter[float] = Counter()
+        self._pool: list[tuple[bytes, str, float]] = []
+
+    def add(self, outputs: Iterable[tuple[str, float]]) -> None:
+        """Add ``(run id, score)`` pairs."""
         for run_id, score in outputs:
-            counts[round(score, 3)] += 1
-            yield hashlib.blake2b(f"{seed} {run_id}".encode(), digest_size=8).digest(), run_id, round(score, 3)
+            self._counts[round(score, 3)] += 1
+            self._pool.append((hashlib.blake2b(f"{self._seed} {run_id}".encode(), digest_size=8).digest(), run_id, round(score, 3)))
+            if len(self._pool) > 2 * _POOL:
+                self._pool = sorted(self._pool)[:_POOL]
 
-    pool = heapq.nsmallest(_POOL, keyed())
-    strata, above = [], float("inf")
-    for lowest, boost in _boundaries(counts):
-        size = sum(count for score, count in counts.items() if lowest <= score < above)
-        strata.append(Stratum(lowest, size, boost, tuple(run_id for _, run_id, score in pool if lowest <= score < above)))
-        above = lowest
-    kept = _allocation(strata, MAX_LABELS)
-    return tuple(Stratum(one.min_score, one.size, one.boost, one.run_ids[:count]) for one, count in zip(strata, kept, strict=True))
+    def strata(self) -> tuple[Stratum, ...]:
+        """Return the sample, most suspect stratum first."""
+        pool, strata, above = sorted(self._pool)[:_POOL], [], float("inf")
+        for lowest, boost in _boundaries(self._counts):
+            size = sum(count for score, count in self._counts.items() if lowest <= score < above)
+            strata.append(Stratum(lowest, size, boost, tuple(run_id for _, run_id, score in pool if lowest <= score < above)))
+            above = lowest
+        kept = Counter(itertools.islice(_sequence(strata), MAX_LABELS))
+        return tuple(replace(stratum, run_ids=stratum.run_ids[: kept[index]]) for index, stratum in enumerate(strata))
 
 
 def _boundaries(counts: Counter[float]) -> Iterator[tuple[float, int]]:
@@ -124,11 +136,6 @@ def _sequence(strata: Sequence[Stratum]) -> Iterator[int]:
         return ((rank / (stratum.size * stratum.boost), index) for rank in range(len(stratum.run_ids)))
 
     return (index for _, index in heapq.merge(*itertools.starmap(times, enumerate(strata))))
-
-
-def _allocation(strata: Sequence[Stratum], labels: int) -> list[int]:
-    counts = Counter(itertools.islice(_sequence(strata), labels))
-    return [counts[index] for index in range(len(strata))]
 
 
 def in_order(strata: Sequence[Stratum]) -> Iterator[str]:

@@ -21,6 +21,7 @@ OUTCOMES: Mapping[Mode, tuple[TrialOutcome, ...]] = {
     "full": ("recovered", "stopped", "harmless", "silent"),
     "detect": ("detected", "missed"),
 }
+_NATURAL = ("right", "wrong", "stopped")
 _MAX_EXAMPLES = 10
 
 
@@ -74,6 +75,8 @@ class EvaluationSummary:
         suggestions: Checks for the weakest step, most urgent first.
         false_alarm_rate: The share of clean runs in which a verifier or guard objected.
         false_alarms: The number of those objections by verifier or guard rule.
+        natural: How the scorer judged the runs without a fault: "right", "wrong" or "stopped". None without a scorer.
+        natural_unprotected: The same without verifiers and guards, or None if those runs were not made.
         clean_cost: The mean cost of a clean run.
         verification_cost: The mean part of it that went to verification.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
@@ -90,6 +93,8 @@ class EvaluationSummary:
     suggestions: tuple[Suggestion, ...]
     false_alarm_rate: Estimate
     false_alarms: dict[str, int]
+    natural: Outcomes | None
+    natural_unprotected: Outcomes | None
     clean_cost: Usage | None
     verification_cost: Usage | None
     recovery_cost: Usage | None
@@ -110,19 +115,22 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     steps = tuple(_cell(step, "", found) for step, found in by_step.items())
     weakest = max((cell for cell in steps if cell.silent), key=lambda cell: (cell.silent_rate.low, cell.silent), default=None)
     weak = [trial for trial in by_step[weakest.step] if is_silent(trial.verified)] if weakest else []
-    verified = _outcomes([(trial.task_id, trial.verified) for trial in trials], evaluation.mode)
+    names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
+    verified = _outcomes([(trial.task_id, trial.verified.outcome) for trial in trials], names)
     bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
-    clean = evaluation.clean_runs
+    unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
     return EvaluationSummary(
-        silent_rate=verified.rates[OUTCOMES[evaluation.mode][-1]],
+        silent_rate=verified.rates[names[-1]],
         verified=verified,
-        unverified=_outcomes(bare, evaluation.mode) if bare else None,
+        unverified=_outcomes([(task, run.outcome) for task, run in bare], names) if bare else None,
         steps=steps,
         matrix=tuple(_cell(*key, found) for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()),
         weakest_step=weakest.step if weakest else None,
         suggestions=suggestions_for(weak, weakest.caught_by) if weakest else (),
         false_alarm_rate=clustered_rate((run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms),
         false_alarms=dict(Counter(alarm.by for run in clean for alarm in run.alarms).most_common()),
+        natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL) if evaluation.has_scorer else None,
+        natural_unprotected=_outcomes(unprotected, _NATURAL) if unprotected else None,
         clean_cost=_mean([run.cost for run in clean]),
         verification_cost=_mean([run.verification for run in clean]),
         recovery_cost=_mean([trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]),
@@ -138,11 +146,17 @@ def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     return groups
 
 
-def _outcomes(runs: Sequence[tuple[str, TrialRun]], mode: Mode) -> Outcomes:
-    counts = Counter(run.outcome for _, run in runs)
-    conclusive = [(task, run.outcome) for task, run in runs if run.outcome != "inconclusive"]
-    rates: dict[str, Estimate] = {name: clustered_rate((task, found == name) for task, found in conclusive) for name in OUTCOMES[mode]}
-    return Outcomes({name: counts[name] for name in OUTCOMES[mode]} | {"inconclusive": counts["inconclusive"]}, rates)
+def _outcomes(runs: Sequence[tuple[str, str]], names: Sequence[str]) -> Outcomes:
+    counts = Counter(outcome for _, outcome in runs)
+    conclusive = [(task, outcome) for task, outcome in runs if outcome != "inconclusive"]
+    rates = {name: clustered_rate((task, outcome == name) for task, outcome in conclusive) for name in names}
+    return Outcomes({name: counts[name] for name in (*names, "inconclusive")}, rates)
+
+
+def _natural(run: CleanRun) -> str:
+    if run.is_correct is None:
+        return "inconclusive" if run.status == "succeeded" else "stopped"
+    return "right" if run.is_correct else "wrong"
 
 
 def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:

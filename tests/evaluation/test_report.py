@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -12,7 +13,7 @@ import pytest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import EvaluationReport
 from agentraft_ray.evaluation._intervals import clustered_change, clustered_rate
-from agentraft_ray.evaluation._trials import Evaluation, Usage
+from agentraft_ray.evaluation._trials import CleanRun, Evaluation, Usage
 from tests.evaluation.records import evaluation, trial
 
 
@@ -104,6 +105,17 @@ def test_evaluation_that_shows_too_little_fails_any_limit(records: Evaluation) -
     assert report.violation(1) is not None
     assert records.pipeline in str(report)
     assert records.pipeline in report.to_html()
+
+
+def test_natural_errors_with_and_without_verification() -> None:
+    clean = (
+        CleanRun(task_id="a", is_correct=True, unprotected="wrong"),
+        CleanRun(task_id="b", is_correct=False, unprotected="wrong"),
+        CleanRun(task_id="c", status="failed", unprotected="right"),
+    )
+    report = EvaluationReport(Evaluation(pipeline="p", has_scorer=True, clean_runs=clean))
+    assert re.search(r"^wrong +1 +33.3 % .* 2 +66.7 %", str(report), re.MULTILINE)
+    assert "66.7 %" in report.to_html()
 
 
 def test_detect_mode_reports_missed_faults() -> None:
