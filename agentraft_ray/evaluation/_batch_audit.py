@@ -173,4 +173,6 @@ class BatchAudit:
         if row is None or row.run_id != run_id:
             return AuditItem(run_id=run_id, given="The run and its output have expired.", effects=(), output="")
         lines = tuple(f"{effect.name} {effect.arguments}: {effect.status}" for effect in row.effects)
-        return AuditItem(run_id=run_id, given=f"The run has expired. The id of its row is {row.id}.", effects=lines, output=compact(row.output))
+        return AuditItem(
+            run_id=run_id, given=f"The run has expired. The id of its row is {row.id}.", effects=lines, output=compact(row.output)
+        )

@@ -33,19 +33,20 @@ section { background: var(--card); border: 1px solid var(--line); border-radius:
 .columns.wide { grid-template-columns: repeat(auto-fit, minmax(min(100%, 30rem), 1fr)); }
 .figure { font-size: 1.8rem; font-weight: 600; margin-right: .5rem; }
 .warning { border-left: 4px solid var(--red); }
-.scroll { overflow-x: auto; overflow-wrap: normal; }
+.scroll { overflow-x: auto; overflow-wrap: normal; margin-top: .6rem; font-size: .87rem; }
 table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
-th, td { padding: .2rem .6rem; text-align: left; border-bottom: 1px solid var(--line); white-space: nowrap; }
+th, td { padding: .2rem .45rem; text-align: left; border-bottom: 1px solid var(--line); }
+.matrix td:first-child { width: 12rem; } .heat { white-space: nowrap; }
 .recovered, .detected { --color: var(--green); } .stopped { --color: var(--blue); }
 .harmless { --color: var(--gray); } .silent, .missed { --color: var(--red); }
 .stack { display: flex; gap: 1px; height: 1.6rem; margin: .1rem 0 .5rem; }
 .stack div { background: var(--color); color: var(--card); text-align: center; overflow: hidden; white-space: nowrap; flex-basis: 0; }
 .key::before { content: ""; display: inline-block; width: .7rem; height: .7rem; margin-right: .4rem; background: var(--color); }
 .key { display: block; font-size: .87rem; color: var(--dim); }
-svg { width: 100%; min-width: 7rem; height: 14px; vertical-align: middle; overflow: visible; }
+svg { width: 100%; min-width: 5rem; height: 14px; vertical-align: middle; overflow: visible; }
 svg line { stroke: var(--line); stroke-width: 2; } svg .range { stroke: var(--red); } svg circle { fill: var(--red); }
 .heat { background: color-mix(in srgb, var(--red) var(--share), transparent); } .heat small { color: inherit; margin-left: .6rem; }
-dl { display: grid; grid-template-columns: 5.5rem 1fr; } dd { margin: 0; min-width: 0; }
+dl { display: grid; grid-template-columns: 6rem 1fr; } dd { margin: 0; min-width: 0; }
 </style>"""
 
 
@@ -57,7 +58,7 @@ class _Markup(str):
 
 def _tag(name: str, /, *children: str, **attributes: str) -> _Markup:
     pairs = "".join(f' {key.rstrip("_").replace("_", "-")}="{html.escape(wording.visible(value))}"' for key, value in attributes.items())
-    content = " ".join(child if isinstance(child, _Markup) else html.escape(wording.visible(child)) for child in children)
+    content = "".join(child if isinstance(child, _Markup) else html.escape(wording.visible(child)) for child in children)
     return _Markup(f"<{name}{pairs}>{content}</{name}>")
 
 
@@ -141,7 +142,8 @@ def _interval_plot(rate: Estimate) -> _Markup:
 
 def _weakest(evaluation: Evaluation, summary: EvaluationSummary) -> _Markup:
     rows = [[cell.step, str(cell.silent_rate), _interval_plot(cell.silent_rate)] for cell in summary.steps]
-    advice = (_tag("li", "Add", _tag("code", one.check), f"which {wording.advice(one)}.") for one in summary.suggestions)
+    urgent = summary.suggestions[: wording.MAX_SUGGESTIONS]
+    advice = (_tag("li", "Add ", _tag("code", one.check), f", which {wording.advice(one)}.") for one in urgent)
     plot = _table([["step", wording.silent_word(evaluation), "0 to 100 %"], *rows])
     return _section("What to improve", _tag("p", wording.weakest_step(evaluation, summary)), _tag("ol", *advice), plot)
 
@@ -153,7 +155,7 @@ def _matrix(summary: EvaluationSummary, word: str) -> _Markup:
         _tag("tr", _tag("td", fault), *(_heat(cells.get((fault, step)), word) for step in steps))
         for fault in sorted({cell.fault for cell in summary.matrix})
     )
-    return _tag("div", _tag("table", _tag("tr", *(_tag("th", name) for name in ("fault", *steps))), *rows), class_="scroll")
+    return _tag("div", _tag("table", _tag("tr", *(_tag("th", name) for name in ("fault", *steps))), *rows), class_="scroll matrix")
 
 
 def _heat(cell: Cell | None, word: str) -> _Markup:
@@ -165,7 +167,7 @@ def _heat(cell: Cell | None, word: str) -> _Markup:
 
 def _example(trial: Trial) -> _Markup:
     fields = (part for label, text in wording.example_fields(trial) for part in (_tag("dt", label), _tag("dd", _tag("code", text))))
-    return _tag("div", _tag("h3", trial.fault, _tag("small", f"in the {wording.place(trial)}")), _tag("dl", *fields))
+    return _tag("div", _tag("h3", trial.fault, _tag("small", f" in the {wording.place(trial)}")), _tag("dl", *fields))
 
 
 def _comparison(comparison: Comparison, word: str) -> _Markup:

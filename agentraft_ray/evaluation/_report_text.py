@@ -26,7 +26,7 @@ MEANINGS = {
 }
 _WIDTH = 100
 _MAX_EXAMPLES = 3
-_MAX_SUGGESTIONS = 3
+MAX_SUGGESTIONS = 3
 _MAX_MATRIX_ROWS = 40
 
 
@@ -67,7 +67,7 @@ def outcome_table(unit: str, verified: Outcomes, unverified: Outcomes | None) ->
 
 def catchers(cell: Cell) -> str:
     """Return who caught the faults of a cell."""
-    return ", ".join(f"{name} {count:,}" for name, count in cell.caught_by.items())
+    return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
 
 
 def cost_table(summary: EvaluationSummary) -> Table:
@@ -90,8 +90,8 @@ def false_alarms(summary: EvaluationSummary) -> str:
     """Return one sentence about the objections in runs without a fault."""
     if summary.false_alarm_rate.value is None:
         return "No clean run was checked."
-    sources = ", ".join(f"{name} {count:,}" for name, count in summary.false_alarms.items())
-    detail = f" ({sources}). Some of these objections may be real errors of the pipeline" if sources else ""
+    sources = ", ".join(f"{name} ({count:,})" for name, count in summary.false_alarms.items())
+    detail = f": {sources}. Some of these objections may be real errors of the pipeline" if sources else ""
     return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
 
 
@@ -162,7 +162,7 @@ def render_text(evaluation: Evaluation, summary: EvaluationSummary, comparison: 
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
         "\n".join(
             [_paragraph(weakest_step(evaluation, summary))]
-            + [_paragraph(f"Add {one.check}, which {advice(one)}.", "  ") for one in summary.suggestions[:_MAX_SUGGESTIONS]]
+            + [_paragraph(f"Add {one.check}, which {advice(one)}.", "  ") for one in summary.suggestions[:MAX_SUGGESTIONS]]
         ),
     ]
     if comparison is not None:

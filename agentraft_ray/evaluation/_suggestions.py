@@ -33,14 +33,15 @@ class _Remedy(NamedTuple):
     name: str  # as it appears in the verdicts of this check
     check: str
     purpose: str
+    uses_model: bool = False
 
 
 _GROUNDING = _Remedy("grounding", "GroundingVerifier()", "rejects numbers, dates and identifiers that are in no source")
-_FAITHFULNESS = _Remedy("faithfulness", "FaithfulnessVerifier()", "rejects sentences that the sources do not support")
+_FAITHFULNESS = _Remedy("faithfulness", "FaithfulnessVerifier()", "rejects sentences that the sources do not support", uses_model=True)
 _COMPLETENESS = _Remedy("completeness", "CompletenessVerifier(...)", "rejects outputs that lack the required sections, keys or values")
 _COMPLETION = _Remedy("completion", "CompletionVerifier()", "rejects an agent that gave up or did not finish")
 _SCHEMA = _Remedy("schema", "SchemaVerifier(...)", "rejects outputs that do not have the required form")
-_JUDGE = _Remedy("llm", "LLMVerifier(...)", "asks a model whether the output answers this task, and only this task")
+_JUDGE = _Remedy("llm", "LLMVerifier(...)", "asks a model whether the output answers this task, and only this task", uses_model=True)
 _OWN = _Remedy("", "CallableVerifier(...)", "compares the output with the task's inputs and the step's calls, in your own code")
 _SOURCE = _Remedy("", "a check of the tool's result", "raises in the tool, or reads again in a guard, if the result is empty or outdated")
 
@@ -74,7 +75,7 @@ def suggestions_for(silent: Sequence[Trial], present: Collection[str]) -> tuple[
     groups = defaultdict(list)
     for trial in silent:
         groups[_remedy(trial, present)].append(trial)
-    ranked = sorted(groups.items(), key=lambda group: (group[1][0].site != "effect_arguments", -len(group[1]), group[0]))
+    ranked = sorted(groups.items(), key=lambda group: (group[1][0].site != "effect_arguments", -len(group[1]), group[0].uses_model))
     return tuple(
         Suggestion(remedy.check, remedy.purpose, tuple(sorted({trial.fault for trial in trials})), len(trials)) for remedy, trials in ranked
     )

@@ -1,14 +1,17 @@
-"""Runs the commands of the guides to verifiers, and compares their output with the pages."""
+"""Runs the commands of the guides to verifiers and evaluations, and compares their output with the pages."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shlex
 import subprocess
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
@@ -32,7 +35,10 @@ def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict
     checked = 0
     with EmbeddedServer(directory / ".agentraft"):
         for kind, text in _BLOCK.findall((DOCS / page).read_text()):
-            if kind == "python" and text.startswith("# "):
+            if kind == "python" and text.startswith("# examples/"):
+                heading, excerpt = text.split("\n", 1)
+                assert excerpt in (DOCS.parent / heading.removeprefix("# ")).read_text()
+            elif kind == "python" and text.startswith("# "):
                 (directory / text.split(maxsplit=2)[1]).write_text(text)
             elif kind == "python":
                 exec(compile(text, page, "exec"), names)
@@ -40,7 +46,7 @@ def follow(page: str, run: Callable[[list[str]], Said], directory: Path) -> dict
                 commands = subprocess.check_output(["bash", "-ec", _PRINT_COMMANDS + text], text=True, timeout=120)
                 output = [line for command in commands.splitlines() for line in run(shlex.split(command)).out.splitlines()]
             else:
-                for line in text.splitlines():
+                for line in filter(None, text.splitlines()):
                     assert line in output, "\n".join(output)
                     output = output[output.index(line) + 1 :]
                     checked += 1
@@ -70,3 +76,29 @@ def test_calibration_guide(agentraft: Callable[..., Said], tmp_path: Path, monke
         return await names["calibrate"](Client(store))
 
     assert asyncio.run(approve_and_calibrate()).calibration.steps["reply"].false_alarms.of == 9
+
+
+class _Payments(BaseHTTPRequestHandler):
+    received: ClassVar[list[Any]] = []
+
+    def do_POST(self) -> None:
+        self.received.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.send_response_only(204)
+        self.end_headers()
+
+
+def test_evaluation_tutorial_runs_no_effect(agentraft: Callable[..., Said], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("pydantic_ai")
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "examples").symlink_to(DOCS.parent / "examples")
+    with HTTPServer(("127.0.0.1", 0), _Payments) as server, ThreadPoolExecutor(1) as thread:
+        thread.submit(server.serve_forever, 0.05)
+        try:
+            monkeypatch.setenv("PAYMENTS_URL", f"http://127.0.0.1:{server.server_port}")
+            follow("evaluation-tutorial.md", lambda words: agentraft(*words), tmp_path)
+            assert _Payments.received == []
+            agentraft("run", "examples.support_eval:before", "--goal", "My order A-17 is broken. Refund 40 EUR.")
+            assert _Payments.received == [{"order_id": "A-17", "amount": 40}]
+        finally:
+            server.shutdown()
+    assert "Compared with the baseline" in (tmp_path / "after.html").read_text()

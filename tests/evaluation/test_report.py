@@ -41,7 +41,14 @@ def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
 
 def test_text_has_results_and_reproduction() -> None:
     text = str(EvaluationReport(replace(evaluation(), warnings=("Mind\x1b[2J this.",))))
-    for expected in ("35.5 %", "without verification", "step:grounding 9", "weakest step is reply", "--trial 0/reply/dropped_item", "Mind"):
+    for expected in (
+        "35.5 %",
+        "without verification",
+        "step:grounding (9)",
+        "weakest step is reply",
+        "--trial 0/reply/dropped_item",
+        "Mind",
+    ):
         assert expected in text
     assert "\x1b" not in text
 
