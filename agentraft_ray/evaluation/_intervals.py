@@ -106,21 +106,20 @@ class StratumCounts(NamedTuple):
 def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
     """Return the share of hits in a finite population. There is no point estimate until every stratum has been sampled."""
     total = sum(stratum.size for stratum in strata)
-    low = 1 - _upper_bound([StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata])
-    high = _upper_bound(strata)
+    low = (total - _most_hits([StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata])) / total
+    high = _most_hits(strata) / total
     if not all(stratum.sampled for stratum in strata):
         return Estimate(None, low, high)
     value = sum(size * hits / sampled for size, sampled, hits in strata) / total
     return Estimate(value, min(low, value), max(high, value))
 
 
-def _upper_bound(strata: Sequence[StratumCounts]) -> float:
-    """Return the highest bound that results from adding a hit to one stratum."""
-    total = sum(stratum.size for stratum in strata)
+def _most_hits(strata: Sequence[StratumCounts]) -> float:
+    """Return the upper bound of the number of hits. It is the highest one that results from adding a hit to one stratum."""
     known = sum(stratum.hits for stratum in strata)
     unseen = sum(size - sampled for size, sampled, _ in strata)
     if not unseen:
-        return known / total
+        return known
     bounds = []
     for chosen in range(len(strata)):
         mean = variance = 0.0
@@ -130,7 +129,7 @@ def _upper_bound(strata: Sequence[StratumCounts]) -> float:
             mean += (size - sampled) * rate
             variance += (size - sampled) * size * rate * (1 - rate) / (sampled + 2 if is_extended else sampled)
         bounds.append(_quantile(1 - _TAIL, mean / unseen, variance / unseen**2))
-    return (known + unseen * max(bounds)) / total
+    return known + math.ceil(unseen * max(bounds))  # without rounding up, a nearly complete sample would often miss
 
 
 def _quantile(level: float, mean: float, variance: float) -> float:

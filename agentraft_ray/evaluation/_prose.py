@@ -34,7 +34,7 @@ _TOKEN = re.compile(
     | (?P<time>(?<![\w:])\d\d?(?::\d\d)+(?![\d:]) | \b\d\d?\ ?(?i:[ap]\.?m)\b)
     | (?P<weekday>\b(?:{"|".join(_WEEKDAYS)})\b)
     | (?P<id>\#[\w-]*\d\w* | (?<![\w-])(?=[\w-]*\d)(?:[A-Z]+-?\d[\w-]* | [^\W\d]\w*[\d_][\w-]* | [a-f\d]{{8}}-[a-f\d-]{{27}})\b
-        | \b(?=\w*[A-Z]\w*\d|\d+[A-Z]{{3}})[A-Z\d]{{5,}}\b | (?<![\d.,$€£])\b\d{{7,}}\b(?![.,]\d))
+        | \b(?=[A-Z\d]{{5,40}}\b)(?:\d*[A-Z]+\d|\d+[A-Z]{{3}})[A-Z\d]* | (?<![\d.,$€£])\b\d{{7,}}\b(?![.,]\d))
     | (?P<number>(?<![\d_])\d+(?:[.,]\d+)*(?:{_ORDINAL}\b)?)
     | (?P<count>\b(?:{"|".join(_NUMBER_WORDS)})\b(?!-))
     | (?P<name>(?<=[a-zß-ÿ,]\ ){_NAME_WORD}(?:\ (?!{_MONTH}){_NAME_WORD})*\b(?!\ ID|\**:|\ \#|-))
@@ -116,7 +116,7 @@ def _with_ordinal(text: str) -> str:
         number = int(match[1])
         return match[1] + ("th" if number % 100 in (11, 12, 13) else {1: "st", 2: "nd", 3: "rd"}.get(number % 10, "th"))
 
-    return re.sub(rf"(\d+){_ORDINAL}\b", correct, text)
+    return re.sub(rf"\b(\d+){_ORDINAL}\b", correct, text)
 
 
 def change_number(text: str, random: Random) -> Iterator[str]:

@@ -81,7 +81,7 @@ class AuditEstimate:
             f"This 95 % interval rests on {self.labels:,} labels ({self.wrong:,} wrong{unsure}).",
         ]
         if self.labels_to_halve is not None:
-            lines.append(f"About {self.labels_to_halve:,} more labels would halve it.")
+            lines.append(f"About {round(self.labels_to_halve, 2 - len(str(self.labels_to_halve))):,} more labels would halve it.")
         if self.waiting:
             lines.append(f"{self.waiting:,} labels do not count until the outputs before them are labelled.")
         if self.is_outdated:

@@ -60,6 +60,12 @@ def test_interval_covers_true_rate_in_1000_audits(wrong: tuple[int, ...], labels
     assert fmean(rate.value or 0 for rate in rates) == pytest.approx(truth, rel=0.1)
 
 
+def test_interval_includes_no_further_errors_in_a_mostly_labelled_batch() -> None:
+    rate = stratified_rate([StratumCounts(1_500, 1_000, 3)])
+    assert rate.low == 3 / 1_500
+    assert 7 / 1_500 <= rate.high <= 10 / 1_500
+
+
 def test_early_stop_is_unbiased() -> None:
     scores = [1.0] * 5 + [0.5] * 20 + [0.0] * 75  # rows 0 to 14 are wrong, so the plain share of wrong labels would be 30 %
     rates = []
@@ -89,7 +95,7 @@ def test_no_estimate_before_every_stratum_has_a_label() -> None:
 def test_unsure_labels_widen_the_interval() -> None:
     strata = draw([0.0] * 10)
     labels = first(strata, 10, wrong_every=5) | dict.fromkeys(first(strata, 2), "unsure")
-    assert estimate(strata, labels).rate == Estimate(0.25, pytest.approx(0.2), 0.4)  # type: ignore[arg-type]
+    assert estimate(strata, labels).rate == Estimate(0.25, 0.2, 0.4)
 
 
 @pytest.mark.parametrize("wrong_every", [0, 23])
