@@ -24,6 +24,7 @@ from agentraft_ray import __version__
 from agentraft_ray.cluster._settings import made
 from agentraft_ray.cluster._stores import settings_here
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
 from agentraft_ray.serve._guard import SPARING, RequestGuard
 from agentraft_ray.serve._mcp_endpoint import PATH, McpEndpoint
@@ -80,7 +81,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         redoc_url=None,
     )
     app.state.calibrations = calibrations_of(settings.calibrations)
-    for router in (run_router, batch_router, stream_router, store_router):
+    for router in (run_router, batch_router, audit_router, stream_router, store_router):
         app.include_router(router)
     if importlib.util.find_spec("mcp") is not None:
         app.router.routes.append(Route(PATH, McpEndpoint(app)))

@@ -43,6 +43,8 @@ RUN = [
             "http-api",
             "values",
             "testing",
+            "evaluation-reports",
+            "batch-audit",
             "evaluation",
             "archive",
         )

@@ -90,7 +90,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "evaluation": _TOP | {"api", "coordinator", "__init__", "client", "batch"},
     "actors": _TOP | {"api", "coordinator", "__init__"},
     "cluster": _TOP | {"api", "coordinator", "__init__", "actors", "client"},
-    "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster"},
+    "serve": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
     "cli": _TOP | {"api", "coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
     # A program beside the library: nothing imports it.

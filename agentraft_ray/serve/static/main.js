@@ -1,6 +1,7 @@
 // The frame: the current page, the signed-in client, light or dark, keys. One page at a time, each with a signal that ends its work.
 
 import { findToken, get, Problem, session } from "./api.js";
+import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
 import { breakersPage, verifiersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
@@ -19,7 +20,7 @@ async function show() {
   const { signal } = shown;
   const [, page = "", id = "", step = "", attempt] = location.hash.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
-    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches" }[page] ?? page);
+    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches" }[page] ?? page);
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
   }
@@ -28,6 +29,7 @@ async function show() {
     if (page === "run") await runPage(main, signal, decodeURIComponent(id), decodeURIComponent(step), attempt);
     else if (page === "batches") await batchesPage(main, signal);
     else if (page === "batch") await batchPage(main, signal, decodeURIComponent(id));
+    else if (page === "audit") await auditPage(main, signal, decodeURIComponent(id));
     else if (page === "verifiers") await verifiersPage(main, signal);
     else if (page === "breakers") await breakersPage(main, signal);
     else if (page === "review") await reviewPage(main, signal);
