@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from agentraft_ray._cli.batch_audit import audit_command
 from agentraft_ray._cli.options import Command, RunOptions, by_option, client_of, json_option, pair, run_options, store_options
 from agentraft_ray._cli.output import APPROVAL, FAILED, INTERRUPTED, OK, STOPPED, SUSPENDED, Printer, ago, count, only_results_on_stdout
 from agentraft_ray._cli.run import cluster_of, work_of
@@ -67,6 +68,9 @@ def batch() -> None:
       agentraft batch retry november
       agentraft batch export november results.parquet
     """
+
+
+batch.add_command(audit_command)
 
 
 def _filter_options(command: Command) -> Command:

@@ -156,7 +156,23 @@ def test_fault_that_would_leave_value_right_is_not_applicable(name: str, value: 
 
 
 @pytest.mark.parametrize(
-    "value", [None, "", " ", [], {}, b"x", 0, 1e300, float("inf"), dt.date.max, "9999-12-31", "0000-13-45 99:99", pytest.param("A" * 100_000, id="long"), "[1"]
+    "value",
+    [
+        None,
+        "",
+        " ",
+        [],
+        {},
+        b"x",
+        0,
+        1e300,
+        float("inf"),
+        dt.date.max,
+        "9999-12-31",
+        "0000-13-45 99:99",
+        pytest.param("A" * 100_000, id="long"),
+        "[1",
+    ],
 )
 def test_unusual_values_keep_their_type(value: Any) -> None:
     assert all(type(changed) is type(value) for name in VALUE_FAULTS for changed in results(name, value, 3, others=[value]))
