@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,13 +16,14 @@ from agentraft_ray._training.chats import Chat
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView
 from agentraft_ray.errors import AgentRaftError, CallFailed
-from agentraft_ray.evaluation import FAULTS, NOT_APPLICABLE, FaultContext
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier
 from agentraft_ray.verifier._trace_sources import messages_of
 
-__all__ = ["Outcome", "Write", "replay"]
+__all__ = ["Outcome", "Write", "corrupted", "replay"]
+
+_NUMBER = re.compile(r"\d[\d,]*\d(?:\.\d+)?|\d\.\d+")
 
 
 class Write(msgspec.Struct):
@@ -127,8 +129,7 @@ class _Replay:
         verdicts["grounding"] = await grounding.verify(request)
         if not self._is_chat:
             verdicts["completion"] = await CompletionVerifier().verify(request)
-        changed = FAULTS["changed_number"].apply(request.output, FaultContext(random=random.Random(self.outcome.id)))
-        if self.outcome.success and changed is not NOT_APPLICABLE:
+        if self.outcome.success and (changed := corrupted(request.output, self.outcome.id)) is not None:
             verdicts["corrupted"] = await grounding.verify(replace(request, output=changed))
         self.outcome.verdicts = {name: verdict.kind.value for name, verdict in verdicts.items() if verdict.kind is not None}
         return VerificationResult.ok()
@@ -144,6 +145,18 @@ async def replay(chat: Chat, guard: Guard | None) -> Outcome:
     if not result.success:
         raise AgentRaftError(f"the replay of {recording.outcome.id} did not finish: {result.error}")
     return recording.outcome
+
+
+def corrupted(report: str, seed: str) -> str | None:
+    """Return the report with one random digit changed in one of its numbers of two or more digits, or None if it has no such number."""
+    numbers = list(_NUMBER.finditer(report))
+    if not numbers:
+        return None
+    generator = random.Random(seed)
+    number = generator.choice(numbers)
+    at = generator.choice([at for at in range(*number.span()) if report[at].isdigit()])
+    digit = generator.choice([digit for digit in "0123456789" if digit != report[at] and (digit != "0" or at > number.start())])
+    return report[:at] + digit + report[at + 1 :]
 
 
 def _report_position(calls: Sequence[TracedCall]) -> int | None:
