@@ -28,6 +28,8 @@ class _Marker(enum.Enum):
     def __repr__(self) -> str:
         return self.value
 
+    __str__ = __repr__
+
 
 NOT_APPLICABLE: Final = _Marker.NOT_APPLICABLE
 """The result of a fault that cannot make a value wrong, such as a changed date in a text without dates."""

@@ -36,7 +36,7 @@ section { background: var(--card); border: 1px solid var(--line); border-radius:
 .scroll { overflow-x: auto; overflow-wrap: normal; margin-top: .6rem; font-size: .87rem; }
 table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nums; }
 th, td { padding: .2rem .45rem; text-align: left; border-bottom: 1px solid var(--line); }
-.matrix td:first-child { width: 12rem; } .heat { white-space: nowrap; }
+.matrix td:first-child { width: 12rem; } .heat, tr:has(svg) td { white-space: nowrap; }
 .recovered, .detected { --color: var(--green); } .stopped { --color: var(--blue); }
 .harmless { --color: var(--gray); } .silent, .missed { --color: var(--red); }
 .stack { display: flex; gap: 1px; height: 1.6rem; margin: .1rem 0 .5rem; }

@@ -132,8 +132,9 @@ def comparison_lines(comparison: Comparison, word: str) -> list[str]:
     ]
     if comparison.cost_change is not None:
         tokens, usd, seconds = _amounts(comparison.cost_change, "+")
+        dollars = f", {usd} dollars" if comparison.cost_change.usd else ""  # zero can also mean that the prices are unknown
         lines.append(f"False alarms changed by {_points(comparison.false_alarm_change)}.")
-        lines.append(f"The cost of a clean run changed by {tokens} tokens, {usd} dollars and {seconds} seconds.")
+        lines.append(f"The cost of a clean run changed by {tokens} tokens{dollars} and {seconds} seconds.")
     return lines
 
 

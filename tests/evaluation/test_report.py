@@ -84,6 +84,13 @@ def test_comparison_uses_only_conclusive_pairs() -> None:
     assert "No significant change" in str(EvaluationReport(evaluation(), evaluation()))
 
 
+def test_comparison_states_dollars_only_if_they_changed() -> None:
+    priced = evaluation()
+    unpriced = replace(priced, clean_runs=tuple(replace(run, cost=replace(run.cost, usd=0)) for run in priced.clean_runs))
+    assert "changed by +0 tokens and +0.000 seconds" in str(EvaluationReport(unpriced, unpriced))
+    assert "changed by +0 tokens, +0.05000 dollars and" in str(EvaluationReport(priced, unpriced))
+
+
 @pytest.mark.parametrize("changes", [{"mode": "detect"}, {"has_scorer": True}, {"trials": ()}])
 def test_incomparable_reports_are_rejected(changes: dict[str, object]) -> None:
     with pytest.raises(InvalidConfig, match="compared evaluations must"):
