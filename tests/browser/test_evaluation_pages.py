@@ -47,6 +47,8 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     page.driver.get(f"{server.url}/#token={BOSS}")
     page.until("return location.hash === '#/'")
     page.js("location.hash = '#/batch/tickets'")
+    page.says("Audit the outputs")
+    page.shoot("audit-link")
     page.click("#audit")
     page.click("[data-draw]")
     page.says(ATTACK)
@@ -54,6 +56,7 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
     page.shoot("audit")
     page.click("[data-label=wrong]")
     page.says("1 wrong")
+    page.js("document.querySelector('[data-label=wrong]').dispatchEvent(new MouseEvent('click', {detail: 2}))")  # is ignored
     page.click("[data-label=right]")
     page.says("50.0 % (50.0 to 50.0) of 2 outputs are wrong.")
 

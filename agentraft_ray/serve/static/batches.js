@@ -47,7 +47,6 @@ class BatchPage {
     this.expanded = new Set();
     this.isActing = false;
     this.head = h("section", { class: "card", "aria-label": "Progress" });
-    this.auditLink = h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs");
     this.causes = h("section", { class: "card", id: "causes", "aria-label": "Causes", hidden: true });
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Status" });
     this.sorter = h("select", { class: "sorter", "aria-label": "Order", onchange: () => this.sortBy(...this.sorter.value.split(" ")) },
@@ -148,8 +147,8 @@ class BatchPage {
       ["Budget", budget.filter(Boolean).join(", ")], ["Changed inputs", batch.input_changed && number(batch.input_changed)], ["Pipeline", batch.pipeline],
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
-    this.auditLink.hidden = !batch.succeeded;
-    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state), this.auditLink), meter(batch),
+    keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
+      batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs")), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),
         "To continue, run its program again, or ", h("code", {}, `agentraft batch run PIPELINE [INPUT] --name ${batch.name}`), ".")));
