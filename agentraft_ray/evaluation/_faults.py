@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import enum
 import math
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from random import Random
 from typing import Any, Final, Literal, get_args
@@ -74,7 +74,7 @@ class Fault:
     change: Callable[[Any, FaultContext], Any] | None = None
     _: KW_ONLY
     error_type: ErrorType = ErrorType.NONE
-    sites: Collection[FaultSite] = ("step_output",)
+    sites: Sequence[FaultSite] = ("step_output",)
     disruption: Disruption | None = None
 
     def __post_init__(self) -> None:

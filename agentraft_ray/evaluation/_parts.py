@@ -114,7 +114,7 @@ def with_fields(value: Any, changes: Mapping[Any, Any]) -> Any:
         for key, new in changes.items():
             copied[key] = new
         return copied
-    kind = type(value)
+    kind: type = type(value)
     family = _family_of(kind)
     assert family is not None
     fields, rest = splitter_of(type(value))(value)
@@ -138,7 +138,7 @@ def _with_item(kind: type, items: list[Any], position: int, new: Any) -> Any:
 
 
 def _field_hint(part: Part, key: Any) -> Any:
-    kind = next(filter(is_typed_dict, alternatives(part.hint)), None) if isinstance(part.value, dict) else type(part.value)
+    kind: Any = next(filter(is_typed_dict, alternatives(part.hint)), None) if isinstance(part.value, dict) else type(part.value)
     return Any if kind is None else _field_types(kind).get(key, Any)
 
 
