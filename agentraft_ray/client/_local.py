@@ -338,7 +338,8 @@ class LocalConnection:
     def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """See `ManagerConnection.block_on`. The work runs on an event loop that lasts as long as the process."""
         with contextlib.suppress(RuntimeError):
-            if not may_block_loop and asyncio.get_running_loop():
+            asyncio.get_running_loop()  # raises if there is none
+            if not may_block_loop:
                 work.close()
                 raise InvalidConfig("run_sync was called inside a running event loop; write `await coordinator.run(task)` there")
         return lasting_loop().run(self._close_after(work), wait_s=_INTERRUPT_DRAIN_S)
