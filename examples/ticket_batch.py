@@ -1,6 +1,6 @@
 """Answer a table of support tickets with an agent that pays refunds: Parquet in, Parquet out.
 
-    OPENAI_API_KEY=... python -m examples.ticket_batch s3://tickets/in/ s3://tickets/out/
+    OPENAI_API_KEY=... MODEL=... python -m examples.ticket_batch s3://tickets/in/ s3://tickets/out/
 
 Local paths work too. The input needs the columns `ticket_id`, `order_id` (such as "A-17") and `text`.
 Interrupt or kill the program at any time, and start it again. After you edit `PROMPT`, run the rows
@@ -31,6 +31,7 @@ from agentraft_ray.verifier import GroundingVerifier
 
 # --- the agent ---
 
+MODEL = os.environ.get("MODEL", "my-model")
 PROMPT = "Look up the ticket's order. Refund it if it arrived broken. Then reply to the customer."
 
 
@@ -67,7 +68,7 @@ async def issue_refund() -> str:
 def triage(prompt: str) -> Pipeline:
     """Return the agent as a pipeline. Its version follows the prompt, so that a retry notices an edit."""
     tools = [lookup_order, issue_refund]
-    agent = pydantic_ai(Agent("openai-chat:gpt-4o-mini", instructions=prompt, output_type=Answer, tools=tools, defer_model_check=True))
+    agent = pydantic_ai(Agent(f"openai-chat:{MODEL}", instructions=prompt, output_type=Answer, tools=tools, defer_model_check=True))
 
     async def answer(ctx: StepContext) -> Answer:  # the annotation declares the columns
         result: Answer = await agent(ctx)
@@ -89,7 +90,7 @@ if __name__ == "__main__":
             verifier="examples.ticket_batch:verifier",
             cluster=cluster,
             rate_limits={"openai": RateLimit(requests_per_minute=600)},
-            prices={"gpt-4o-mini": Price(0.15, 0.60)},
+            prices={MODEL: Price(0.15, 0.60)},  # dollars per million tokens; use those of your model
         )
         batch = coordinator.batch(source, name="tickets", id_column="ticket_id", goal="Answer the ticket", budget=Budget(usd=20))
         status = batch.run(output=destination)
