@@ -39,7 +39,7 @@ def test_what_waits_when_the_event_loop_ends_is_dropped_silently() -> None:
     async def begin() -> TaskPool:
         pool = TaskPool(Waiting(), slots=1)
         for _ in range(2):
-            pool.add(Request(None, None, Ask(), None))  # type: ignore[arg-type]
+            pool.add(Request(None, None, Ask(), None, None))  # type: ignore[arg-type]
         pool.go()
         await asyncio.sleep(0.01)
         assert (pool.busy, pool.queued) == (1, 1)
