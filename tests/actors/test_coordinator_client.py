@@ -281,7 +281,7 @@ def test_a_cluster_that_another_thread_closes_is_closed_when_close_returns() -> 
 
 
 PROGRAM = """
-import asyncio, threading
+import asyncio, os, threading
 from concurrent.futures import ThreadPoolExecutor
 from agentraft_ray.cluster import _cluster as cluster
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of
@@ -290,11 +290,11 @@ left, closes = cluster_of(FakeCoordinator()), threading.Event()
 
 async def close():
     closes.set()
-    await asyncio.to_thread(print, "closed")
+    await asyncio.to_thread(os.write, 1, b"closed ")
 
 def work():
     closes.wait(0.3)
-    left.background.run(asyncio.to_thread(print, "worked"))
+    left.background.run(asyncio.to_thread(os.write, 1, b"worked "))
 
 left._close = close
 cluster._launched.add(left)
