@@ -49,8 +49,8 @@ def is_cell(number: Mention) -> bool:
 
 
 def counted_by(number: Mention) -> str:
-    """Return the stem of the noun that follows a number, or ""."""
-    return next(map(_stem, _words_after(number)), "")
+    """Return the stem of the noun that follows a number, or "". "Patch" and "patches" have the same stem."""
+    return next(map(_stem, _words_after(number)), "").removesuffix("e")
 
 
 def is_decrease(number: Mention) -> bool:

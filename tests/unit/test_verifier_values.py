@@ -191,6 +191,7 @@ async def test_rounded_cell_of_a_table_without_a_scale_is_doubted() -> None:
         ("The host is 10.1.12.3.", "Use 10.1.12.3.", "Use 10.11.2.3."),
         ("We have 8 offices.", "We have eight offices, for two reasons.", "We have nine offices."),
         ("Take 2 tablets.", "Take two tablets.", "Take 1 tablet."),
+        ("Apply 2 patches.", "Apply two patches.", "Apply 1 patch."),
         ("It covers 20 sq km.", "It covers 20 km².", "It covers 20 km."),
     ],
 )
