@@ -291,7 +291,7 @@ class PoolPeer:
 
     @property
     def is_available(self) -> bool:
-        """Whether a batch may be sent once it has had time to gather."""
+        """True if the peer can accept another batch after the batching delay."""
         is_free = self.is_ready and not self.is_exclusive and self is not self.pool.kept_free
         return is_free and self.room > 0 and self._unacknowledged < MAX_UNACKNOWLEDGED
 

@@ -40,7 +40,7 @@ _MODULE = re.compile(r"\w+\.")  # a module has another name when it is run as a 
 _CHILD = re.compile(r"(.+)\.(\d+)\.[0-9a-f]{16}")
 
 ChildMode = Literal["start", "resume", "retry"]
-"""What the parent's log knows of a child run.
+"""The state of a child run according to its parent's log.
 
 "start": it is new, so it is submitted without reading the store first. "resume": it may exist.
 "retry": it may exist, and is retried if it has failed. A child that was cancelled with its parent

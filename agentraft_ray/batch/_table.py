@@ -191,7 +191,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def has_run(self) -> bool:
-        """Whether a run may exist. Rows that are invalid or have never started have none."""
+        """True if the row may have a run. Invalid and unstarted rows have no run."""
         return self.log_index > 0 or self.generation > 0 or self.status in ("running", "waiting")
 
 

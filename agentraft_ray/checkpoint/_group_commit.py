@@ -38,8 +38,8 @@ _MOVES_MAX = 256  # finished runs that wait for their move in the index
 
 @dataclass(slots=True)
 class CommitTally:
-    """What the writers of one store have sent so far. `round_trips` counts requests to a server, repeated ones too;
-    `server_s` is the time from sending one to its answer, including the wait for the promised durability."""
+    """Write statistics of one store. `round_trips` counts requests to a server, including retries;
+    `server_s` is the time from request to response, including the wait for the promised durability."""
 
     batches: int = 0
     items: int = 0

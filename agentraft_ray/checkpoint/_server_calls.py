@@ -38,7 +38,7 @@ _RESERVED = 3  # connections that reads leave free: for the writer, the check of
 
 @dataclass(slots=True)
 class LoopState:
-    """What a store holds on one event loop."""
+    """A store's connections and writers for one event loop."""
 
     connections: ServerConnections
     writer: GroupCommit
@@ -52,7 +52,7 @@ class LoopState:
 
 @dataclass(frozen=True, slots=True)
 class ServerAddress:
-    """Where and how to connect. `server` is an embedded one, restarted when it has ended."""
+    """Connection settings. `server` is the embedded server, if any, which is restarted if it exits."""
 
     url: str
     durability: Durability

@@ -87,7 +87,7 @@ class Interceptor(Protocol):
 
     @property
     def verifies(self) -> bool:
-        """Whether the verifiers of single calls apply."""
+        """True if verifiers attached to individual calls are run."""
 
     def output(self, ctx: StepContext) -> bytes | None:
         """Return the encoded output of an attempt, or None to run the step. It may raise like the step."""
