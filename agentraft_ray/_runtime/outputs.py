@@ -14,6 +14,7 @@ import logging
 import sys
 import types
 import typing
+import weakref
 from collections import OrderedDict, abc
 from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
 from typing import Any, Protocol, cast
@@ -84,8 +85,9 @@ class OutputType:
             while name in self._kinds:  # two classes of one name are distinguished by their order, which is the same everywhere
                 name += "'"
             self._kinds[name], self._names[kind] = kind, name
-        self._codec = Codec(self, sort_keys=votes)
-        self._fitting = Fitting(self._types_of)
+        weak = weakref.proxy(self)  # a cycle would hold a nested function, and the data that it captures, until a garbage collection
+        self._codec = Codec(weak, sort_keys=votes)
+        self._fitting = Fitting(functools.partial(OutputType._types_of, weak))
 
     @classmethod
     def of_annotation(cls, annotation: object) -> OutputType:

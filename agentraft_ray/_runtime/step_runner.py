@@ -171,7 +171,14 @@ class RunningStep:
             current_limits.reset(limited)
         if self._journal is not None:
             await self._journal.execution.flush()
+            self._release_journal()
         return event
+
+    def _release_journal(self) -> None:
+        """Break the reference cycles that would hold the step's inputs until a full garbage collection."""
+        with _changing:
+            if self._journal is not None and self._journal.execution.is_idle:  # an effect in flight still needs the journal
+                self._ctx.host, self._journal = _OVER, None
 
     def _close(self) -> None:
         if self._journal is None:
@@ -193,7 +200,7 @@ class RunningStep:
                 if self._ctx.host is _OVER:  # a copy of the context
                     raise AttemptOver
                 self._journal = self._create_journal()
-        return self._journal
+            return self._journal
 
     def _create_journal(self) -> StepJournal:
         function, compiled, replay = self._function, self._compiled, self._replay
@@ -212,8 +219,8 @@ class RunningStep:
     def note_cost(self, cost: Cost) -> None:
         """Attribute usage that the step has charged to the call that is running, if there is one."""
         count_tokens(cost.tokens)
-        if self._journal is not None:
-            self._journal.scope.charge(cost)
+        if (journal := self._journal) is not None:  # the event loop may release it meanwhile
+            journal.scope.charge(cost)
 
     def _wait_for_permit(self, granted: concurrent.futures.Future[None]) -> Any:
         """Wait for a rate limit while the step's clock is stopped; see `LimitScope.wait`."""

@@ -136,6 +136,8 @@ class _Caller:
         manager = host.manager
         if outcome is None:
             manager.unfollow(self._run_id, self)
+        elif isinstance(outcome, RunReport) and outcome.run is not None:
+            outcome.run.remove(self)  # a cycle would hold the run's data until a garbage collection
         try:
             if self._run is not None and self._run.stopping:  # a step that ignores its cancellation is left behind
                 await asyncio.wait(self._run.stopping, timeout=manager.scheduler.drain_s)

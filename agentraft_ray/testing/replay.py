@@ -9,6 +9,7 @@ from typing import Any
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, StepContext, Task
 from agentraft_ray._protocol.records import CallRecorded, decode_record
+from agentraft_ray._runtime.journal.bridges import AttemptOver
 from agentraft_ray._runtime.journal.scopes import current_scope
 from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray.checkpoint.base import AppendEntry
@@ -45,10 +46,17 @@ class SideEffects(list[Any]):
         watcher, scope, ctx = self._watcher, current_scope.get(), running_step.get()
         is_plain_call = scope is not None and scope.cost is not None and not any(outer.is_effect for outer in scope.lineage())
         if watcher is not None and scope is not None and is_plain_call and isinstance(ctx, StepContext):
-            if journal_of(ctx).execution.is_closed:  # its thread has outlived the crash, perhaps into the next run
+            if _has_ended(ctx):  # its thread has outlived the crash, perhaps into the next run
                 return
             watcher.note_action(ctx.run_id, scope.path, action)
         super().append(action)
+
+
+def _has_ended(ctx: StepContext) -> bool:
+    try:
+        return journal_of(ctx).execution.is_closed
+    except AttemptOver:
+        return True
 
 
 async def interrupt_at_call(

@@ -108,6 +108,7 @@ class DeliveryOrder:
         """Stop delivering."""
         self._holds += 1
         self._stop_timer()
+        del self._idle_limit_s, self._on_skipped  # only the timer calls them, and they refer to the owner of this object
 
     def _advance(self) -> None:
         if not self._has_started:  # the step's parallel branches make their first calls before any of them receives an outcome

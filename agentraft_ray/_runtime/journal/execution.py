@@ -214,6 +214,11 @@ class Execution:
         for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
             other.is_pinned = True
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is in progress and all events are recorded."""
+        return not self._open and self._writer is None
+
     def idle_limit_s(self) -> float:
         """Return how long to wait for the step to request a recorded entry, in seconds."""
         is_busy = not self._running.isdisjoint(self._innermost_calls())
