@@ -133,11 +133,10 @@ class LoggedRuns:
         raise _missing(run_id)
 
     def task(self, run_id: str) -> TaskRecord:
-        """The task of a run. Raises LogCorrupted, StoreUnavailable."""
-        with self._lock:
-            run = self._runs.get(run_id)
-        if run is not None and run.outputs.state.index:
-            return run.outputs.state.task
+        """Read the task of a run; a cached fold may belong to an earlier run with this id.
+
+        Raises LogCorrupted, StoreUnavailable.
+        """
         stored = self.store.read_blocking(run_id, 0)
         record = None if stored is None else decode_record(self.cipher.decrypt(run_id, 0, stored))
         if not isinstance(record, RunAdmitted):

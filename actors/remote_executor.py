@@ -84,7 +84,7 @@ class RemoteExecutor:
             if found is not None:
                 run, command, _ = found
                 run.calls.pop(command.call.number, None)
-                event = reply.event if type(reply) is Answered else WorkerLost(command.call)
+                event = reply.event if type(reply) is Answered and _is_answer_to(command, reply) else WorkerLost(command.call)
                 if type(event) is StepReturned:
                     known = run.hosted.block[command.step % run.hosted.width]
                     known.seconds = max(event.cost.seconds, known.seconds / 2)
@@ -146,9 +146,15 @@ class RemoteExecutor:
         if size >= _MIN_CACHED_BYTES and caching_pool is not None:
             self._caching_pools.add(caching_pool)
             run.on_leave = self._release
-            caching = Caching((state.token.epoch, state.rollbacks), task_bytes, tuple([state.output_digest(one) for one, _ in parents]))
+            version = (state.admitted_at, state.token.epoch, state.rollbacks)
+            caching = Caching(version, task_bytes, tuple([state.output_digest(one) for one, _ in parents]))
         return state.task if task_bytes <= _MAX_SENT_BYTES else None, tuple(parents), caching
 
     def _release(self, run_id: str) -> None:
         for pool in self._caching_pools:
             pool.release(run_id)
+
+
+def _is_answer_to(command: RunStep | Verify, reply: Answered) -> bool:
+    """Return whether a reply belongs to its request. A step could make its worker send a verdict."""
+    return reply.event.call == command.call and (type(reply.event) is VerdictReturned) == (type(command) is Verify)

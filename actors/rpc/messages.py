@@ -69,13 +69,14 @@ class Caching(_Message, frozen=True):
     """The instruction to cache the data of a request; see `run_cache`.
 
     Attributes:
-        version: The run's epoch and number of rollbacks. Within one version, a committed output never changes.
+        version: The run's admission time (its id may be reused), epoch and number of rollbacks.
+            Within one version, the task and the committed outputs never change.
         task_bytes: The size of the task.
         digests: The digests of the parents' outputs, in the order of `parents`.
         evicted: The runs to remove from the cache first.
     """
 
-    version: tuple[int, int]
+    version: tuple[float, int, int]
     task_bytes: int
     digests: tuple[bytes, ...]
     evicted: tuple[str, ...] = ()

@@ -98,7 +98,7 @@ class RunCache:
 class _IndexEntry:
     __slots__ = ("size", "sizes", "version")
 
-    def __init__(self, version: tuple[int, int]) -> None:
+    def __init__(self, version: tuple[float, int, int]) -> None:
         self.version = version
         self.sizes: dict[bytes, int] = {}  # by digest
         self.size = 0

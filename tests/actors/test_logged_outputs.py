@@ -241,3 +241,13 @@ async def test_what_cannot_be_read_is_a_value() -> None:
             reply = await client.ask(client.work(1, parents=((0, None),)))
             assert isinstance(reply, StepRaised)
             assert "LogCorrupted" in reply.message
+
+
+async def test_reused_run_id_gets_its_own_task() -> None:
+    store, of = CountingStore(), compiled(steps())
+    await finished(store, of)
+    runs = LoggedRuns(lambda: store, NoCipher())
+    assert outputs_of(of, runs).value(0) == ["a0"]
+    store.table = CountingStore().table
+    await wrap(of.pipeline, store=store, verifier=of.verifier).run(Task("another goal"), run_id="run")
+    assert outputs_of(of, runs).task().goal == "another goal"

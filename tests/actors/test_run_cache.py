@@ -16,19 +16,21 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray.actors.hosting import LoggedRuns
 from agentraft_ray.actors.rpc import run_cache
 from agentraft_ray.actors.rpc.messages import Caching, StepRequest
+from agentraft_ray.actors.rpc.pool import Pool
 from agentraft_ray.actors.rpc.run_cache import CacheIndex, RunCache
 from agentraft_ray.verifier import CallableVerifier, VerifyInput
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LocalCluster, until
 from tests.actors.scripted_peer import Scripted
 from tests.actors.test_pool import CALL, pooled, returned
+from tests.store.servers import TestServer
 
 DOCUMENT = "The parties agree. " * 2_000
 TASK = TaskRecord("goal", DOCUMENT.encode(), "id")
 
 
 def request(ticket: int, run_id: str, *parents: bytes, rollbacks: int = 0) -> StepRequest:
-    caching = Caching((1, rollbacks), len(TASK.inputs), tuple(map(digest, parents)))
+    caching = Caching((0.0, 1, rollbacks), len(TASK.inputs), tuple(map(digest, parents)))
     command = RunStep(CALL, len(parents), 0, 0, 0, None, None, False)
     return StepRequest(ticket, b"definition", run_id, command, TASK, tuple(enumerate(parents)), "", caching)
 
@@ -205,3 +207,15 @@ async def test_isolated_workers_cache_nothing(cluster: LocalCluster) -> None:
     await until(lambda: any(pool.waiting for pool in coordinator.pools.values()), "the request waits for a worker of its group")
     [waiting] = [one for pool in coordinator.pools.values() for one in pool.queue]
     assert (waiting.caching, waiting.task is None) == (None, False)
+
+
+@pytest.mark.server
+async def test_reused_run_id_does_not_get_cached_data(start: Start, server: TestServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Pool, "release", lambda *_: None)  # as when a request is sent again after its run has ended
+    cluster = await start(workers=1)
+    client = await cluster.client()
+    compiled = client.host([Step("read", lambda ctx: ctx.task.inputs["name"])])
+    for name in ("first", "second"):
+        assert (await client.run(compiled, "reused", inputs={"name": name, "document": DOCUMENT})).output == name
+        with server.client() as redis:
+            redis.delete(*redis.keys("*reused*"))

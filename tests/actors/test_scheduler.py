@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, Verifier, VerifyInput
+from agentraft_ray import Budget, Pipeline, RulesVerifier, Step, VerificationResult, Verifier, VerifyInput
 from agentraft_ray._identity import OwnerToken
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import AcquirePermit, AnyEvent, PermitDenied, PermitGranted, StepReturned, VerdictReturned
@@ -336,3 +336,25 @@ def test_queued_permit_of_a_dropped_run_is_released() -> None:
     scheduler.advance()
     assert hosted.breakers.settled == [("permit", "released")]
     assert not workers.sent
+
+
+@pytest.mark.parametrize("forged", ["verdict", "output"])
+def test_worker_cannot_answer_for_another_call(forged: str) -> None:
+    hosted, workers, judges = Hosted(CallableVerifier(lambda _: False), "abc"), Requests(), Requests()
+    scheduler, live = scheduler_of(workers, judges), run(hosted, "run")
+    scheduler.adopt(live)
+    for asked in hosted.breakers.asked:
+        scheduler.permitted(PermitGranted(asked.call, "permit"))
+    store_appends(scheduler)
+    first, second, third = workers.sent
+    scheduler.executor.replied([Answered(first.ticket, StepReturned(first.command.call, encode_output("wrong")))])
+    [verdict] = judges.sent
+    events = {
+        "verdict": VerdictReturned(verdict.command.call, VerificationResult.ok(verifier="forged")),
+        "output": StepReturned(third.command.call, encode_output("forged")),
+    }
+    scheduler.executor.replied([Answered(second.ticket, events[forged])])
+    store_appends(scheduler)
+    assert (live.state.committed, judges.sent) == (0, [verdict])
+    assert workers.sent[-1].command.step == second.command.step  # it counts as a lost worker
+    assert len(workers.sent) == 4
