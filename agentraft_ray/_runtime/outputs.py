@@ -7,6 +7,7 @@ reply is, the class is made of it. A committed output is decoded at each access,
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import enum
 import functools
 import inspect
@@ -147,7 +148,19 @@ class OutputType:
             except Misfit as misfit:
                 if self.votes:
                     raise OutputNotEncodable(f"it does not fit {said(self.annotation)}: {misfit}", field="output") from None
+                return self._encode_misfit(value)
         return self._codec.encode(value)
+
+    def _encode_misfit(self, value: Any) -> bytes:
+        """Encode a value that does not fit. It may fit once it has lost an unknown class.
+
+        It is then converted here, because each reader would run the constructors again, and
+        could get a different value.
+        """
+        data = self._codec.encode(value)
+        with contextlib.suppress(Misfit):
+            return self._codec.encode(self._fitting.fit(self._codec.decode(data), self.annotation))
+        return data
 
     def decode(self, data: bytes, *, is_new: bool = False) -> Any:
         """The value, in the classes that it had. Raises OutputMismatch where it does not fit what the step declares, LogCorrupted.

@@ -422,7 +422,7 @@ class StepRunner:
             asked.sample,
             FREE,
             asked.keys_of,
-            prices=compiled.prices,
+            prices=dict(compiled.prices),
         )
         return RunningStep(self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay)
 

@@ -106,7 +106,7 @@ class Fitting:
     def __init__(self, types_of: Callable[[type], Mapping[str, Any]], *, only_json: bool = False) -> None:
         self._types_of = types_of
         self._only_json = only_json
-        self._fits: dict[tuple[Any, bool], Fit] = {}
+        self._fits: dict[tuple[Any, str, bool], Fit] = {}
 
     def fit(self, value: Any, annotation: Any) -> Any:
         """`value` as it is, or as `annotation` has it where it is the data of one. Raises Misfit that says what is wrong where."""
@@ -114,12 +114,13 @@ class Fitting:
 
     def _fit_of(self, annotation: Any, is_data: bool = False) -> Fit:
         """`is_data`: the value comes out of a dict that a class is made of, where True is no number."""
+        key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)  # `A | B == B | A`, but the order matters
         try:
-            known = self._fits.get((annotation, is_data))
+            known = self._fits.get(key)
         except TypeError:  # what is said about it has no hash
             return self._made(annotation, is_data)
         if known is None:
-            known = self._fits[annotation, is_data] = self._made(annotation, is_data)
+            known = self._fits[key] = self._made(annotation, is_data)
         return known
 
     def _made(self, annotation: Any, is_data: bool) -> Fit:
@@ -194,18 +195,11 @@ class Fitting:
             if not isinstance(value, kind) or isinstance(value, (str, bytes)):
                 if not isinstance(value, (list, tuple)) or built not in _SEQUENCES:
                     raise _unexpected(_named(kind), value)
-                items = _each(value, inner)
-                try:
-                    made = built(items)
-                except TypeError:
-                    raise Misfit(("", f"a {_named(kind)} cannot have such items")) from None
-                if len(made) != len(value):
-                    raise Misfit(("", "has items that are equal"))
-                return made
+                return _collected(built, _each(value, inner), kind)
             if inner is _anything or not isinstance(value, _SEQUENCES) or accepted.issuperset(map(type, value)):
                 return value
             items = _each(value, inner)
-            return value if all(map(_same, items, value)) else type(value)(items)
+            return value if all(map(_same, items, value)) else _collected(_factory_like(value), items, kind)
 
         return fit
 
@@ -241,7 +235,9 @@ class Fitting:
             if all(map(_same, keys, value)) and all(map(_same, items, value.values())):
                 return value
             made = dict(zip(keys, items, strict=True))
-            return made if type(value) is dict else type(value)(made)
+            if len(made) != len(value):
+                raise Misfit(("", "has keys that are equal"))
+            return made if type(value) is dict else _factory_like(value)(made)
 
         return fit
 
@@ -327,6 +323,27 @@ class Fitting:
                 raise Misfit(("", f"{type(error).__name__}: {error}"[:500])) from None
 
         return construct
+
+
+def _collected(build: Callable[[list[Any]], Any], items: list[Any], kind: type) -> Any:
+    """Return a collection of all these items. Raises Misfit."""
+    try:
+        made = build(items)
+    except TypeError:
+        raise Misfit(("", f"a {_named(kind)} cannot have such items")) from None
+    if len(made) != len(items):
+        raise Misfit(("", "has items that are equal"))
+    return made
+
+
+def _factory_like(container: Any) -> Callable[[Any], Any]:
+    """Return the function that creates a container of the same class and settings with other contents."""
+    kind = type(container)
+    if kind is collections.defaultdict:
+        return functools.partial(kind, container.default_factory)
+    if kind is collections.deque:
+        return functools.partial(kind, maxlen=container.maxlen)
+    return getattr(kind, "_make", kind)  # a named tuple has `_make`
 
 
 def _model_constructor(kind: type, validate: Callable[[type, Any], Any]) -> Fit:

@@ -163,13 +163,13 @@ class Family:
     def builder(self, kind: type) -> Builder:
         """Create the builder of a class. Use `builder_of`, which caches it."""
         declared, slots = frozenset(self.names(kind)), _slots(kind)
-        caches_hash = _HASH_CACHE in slots
+        caches_hash, has_only_dict = _HASH_CACHE in slots, not slots and bool(kind.__dictoffset__)
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             made: Any = object.__new__(kind)
             if not fields.keys() >= declared:
                 fields = self._completed(kind, fields, rest[0] if rest else ())
-            if not slots:
+            if has_only_dict:
                 made.__dict__.update(fields)
                 return made
             _set_fields(made, fields, object.__setattr__)
@@ -231,22 +231,27 @@ class _Structs(Family):
         return self.constant(kind, name) if make is msgspec.NODEFAULT else make()
 
     def splitter(self, kind: type) -> Splitter:
-        names = self.names(kind)
+        names, has_dict, remembered = self.names(kind), bool(kind.__dictoffset__), _remembered_by(kind)
 
         def split(value: Any) -> tuple[dict[str, Any], list[Any]]:
             fields = {name: item for name in names if (item := getattr(value, name)) is not msgspec.UNSET}
-            return fields, [] if len(fields) == len(names) else [[name for name in names if name not in fields]]
+            rest = [] if len(fields) == len(names) else [[name for name in names if name not in fields]]
+            if has_dict:
+                fields |= {name: item for name, item in vars(value).items() if name not in remembered}
+            return fields, rest
 
         return split
 
     def builder(self, kind: type) -> Builder:
-        declared, blank = frozenset(self.names(kind)), _blank(kind)
+        declared, blank, has_dict = frozenset(self.names(kind)), _blank(kind), bool(kind.__dictoffset__)
 
         def build(fields: dict[str, Any], rest: Sequence[Any]) -> Any:
             if rest or not fields.keys() >= declared:
                 unset = rest[0] if rest else []
                 fields = self._completed(kind, fields, unset) | dict.fromkeys(unset, msgspec.UNSET)
             made = copy.copy(blank)
+            if has_dict:
+                vars(made).update({name: fields.pop(name) for name in list(fields) if name not in declared})
             _set_fields(made, fields, msgspec.structs.force_setattr)
             return made
 
@@ -291,6 +296,8 @@ class _Pydantic(Family):
             if extra is None and private is None and not unset and given == declared:
                 return fields, []
             if extra:
+                if not declared.isdisjoint(extra):
+                    raise ValueError(f"the extra field {min(declared.intersection(extra))!r} has the name of a declared field")
                 fields |= extra
             if private:
                 private = get_state(value)["__pydantic_private__"]  # without the undefined ones
@@ -550,7 +557,11 @@ def builtin_value(value: Any) -> Any:
 def extended(kind: Any, content: Any, attributes: Mapping[str, Any] | None = None) -> Any:
     """An instance of such a class again. No constructor of it runs."""
     base = builtin_of(kind)
-    if base in {dict, list, set}:
+    if issubclass(kind, collections.OrderedDict):  # it keeps its order apart from the dict
+        made = base.__new__(kind)
+        for key, item in content.items():
+            collections.OrderedDict.__setitem__(made, key, item)
+    elif base in {dict, list, set}:
         made = base.__new__(kind)
         base.__init__(made, content)
     else:
