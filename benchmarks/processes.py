@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-__all__ = ["CpuMeter", "cpu_s", "rss_bytes"]
+__all__ = ["CpuMeter", "cpu_s", "descendants", "rss_bytes"]
 
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -46,7 +46,7 @@ class CpuMeter:
         """Return the CPU seconds of each role so far."""
         roles = dict(self._roles)
         if self._rest is not None:
-            roles[self._rest] = frozenset(_descendants(os.getpid())).difference(*roles.values())
+            roles[self._rest] = frozenset(descendants(os.getpid())).difference(*roles.values())
         return {name: sum(map(_cpu_if_alive, pids)) for name, pids in roles.items()}
 
     def used(self, before: Mapping[str, float], after: Mapping[str, float]) -> dict[str, float]:
@@ -61,10 +61,11 @@ def _cpu_if_alive(pid: int) -> float:
         return 0.0
 
 
-def _descendants(pid: int) -> Iterator[int]:
+def descendants(pid: int) -> Iterator[int]:
+    """Yield the ids of all processes below a process."""
     with contextlib.suppress(OSError):  # processes and threads can end at any time
         for thread in list(Path(f"/proc/{pid}/task").iterdir()):
             with contextlib.suppress(OSError):
                 for child in map(int, (thread / "children").read_text().split()):
                     yield child
-                    yield from _descendants(child)
+                    yield from descendants(child)
