@@ -125,7 +125,9 @@ def _soak(seconds: float, runs_per_s: float, retention_s: int) -> Iterator[Sampl
 def _resident(cluster: Cluster, directory: Path) -> dict[str, int]:
     """Return the resident bytes by process. Ray's own processes are summed by program name."""
     names = {int(stats["pid"]): name.partition("/")[2].replace("//", "/") for name, stats in cluster.stats().items()}
-    names |= {os.getpid(): "driver", EmbeddedServer(directory).pid: "embedded server"}
+    names[os.getpid()] = "driver"
+    if (server := EmbeddedServer(directory).pid) is not None:
+        names[server] = "embedded server"
     found: Counter[str] = Counter()
     for pid in {*names, *descendants(os.getpid())}:
         with contextlib.suppress(OSError):  # it has ended
