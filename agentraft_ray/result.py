@@ -14,6 +14,7 @@ from agentraft_ray._display import cost_text, html_facts, html_table
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import Certificate, Record, RolledBack, RunAdmitted, StepCommitted, Wait, WaitKind, in_words
 from agentraft_ray._protocol.state import REOPENED, RunState
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._codec import output_as_json
 from agentraft_ray.errors import AgentRaftError, ErrorType
@@ -133,7 +134,7 @@ class RunResult:
 
     `effects` lists the effects that the run and its child runs have started, whatever the status of the run. An effect with the status
     "unknown" may have happened. `blocked` lists their calls that a guard blocked or a human refused, and those that a guard in shadow
-    mode would have blocked. `is_generated` is set if a step has made a model call.
+    mode would have blocked. `is_generated` is set if a step has made a model call. `totals` is for internal use.
     """
 
     task_id: str
@@ -154,6 +155,7 @@ class RunResult:
     effects: tuple[Action, ...] = ()
     blocked: tuple[BlockedAction, ...] = ()
     is_generated: bool = field(default=False, repr=False)
+    totals: RunTotals = field(default=RunTotals(), repr=False, compare=False)
 
     @property
     def run_id(self) -> str:
@@ -307,6 +309,7 @@ async def result_of(state: RunState, outputs: ReadableOutputs, commits: Commits,
 def result_with(state: RunState, outputs: ReadableOutputs, commits: Commits, started: float, output: bytes | None) -> RunResult:
     """Return `result_of` without the effects, which need the store. `output` is the encoded output of a run that has succeeded."""
     result = standing_of(state)
+    result.totals = RunTotals.of(state).with_output(output)
     result.elapsed_ms = (time.perf_counter() - started) * 1000.0
     if output is not None:
         result.output = outputs.decode(state.plan.size - 1, output)

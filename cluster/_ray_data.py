@@ -16,6 +16,7 @@ import ray
 import ray.data
 
 from agentraft_ray.batch import AsyncBatch, Batch
+from agentraft_ray.batch._driver import rows_per_block
 from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
@@ -24,8 +25,6 @@ __all__ = ["BLOCKS_PER_ACTOR", "DatasetStage", "in_blocks"]
 _log = logging.getLogger("agentraft_ray")
 
 BLOCKS_PER_ACTOR = 4  # in progress, so that a slow row does not leave the actor idle
-_BLOCK_FACTOR = 4  # a block has this many times as many rows as may be in progress
-_MIN_BLOCK_ROWS = 256
 _RETRY_S = 1.0
 
 
@@ -67,7 +66,7 @@ class DatasetStage:
 
 def in_blocks(dataset: ray.data.Dataset, max_concurrency: int) -> ray.data.Dataset:
     """Split a dataset into small blocks. Otherwise one actor may get all rows, and return none until its end."""
-    return dataset.repartition(target_num_rows_per_block=max(_MIN_BLOCK_ROWS, _BLOCK_FACTOR * max_concurrency))
+    return dataset.repartition(target_num_rows_per_block=rows_per_block(max_concurrency))
 
 
 class RunPipeline:

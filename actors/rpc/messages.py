@@ -23,6 +23,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import TaskRecord, Wait
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.result import RunResult, StepRun, standing_of
@@ -221,6 +222,7 @@ class Outcome(_Message, frozen=True, tag=1):
     last_step: str = ""
     may_have_actions: bool = False  # the client reads them from the log
     is_generated: bool = False
+    totals: RunTotals = RunTotals()
 
 
 class EventNotification(_Message, frozen=True, tag=2):
@@ -268,6 +270,7 @@ def outcome_of(state: RunState, output: bytes | None, resume_at: float | None = 
         state.plan.spec.block[-1].name,
         state.may_have_actions,
         standing.is_generated,
+        RunTotals.of(state),
     )
 
 
@@ -296,6 +299,7 @@ def result_of(outcome: Outcome, output_type: Any, steps: Sequence[StepRun], elap
         error_fields=fields_of(outcome.error_fields),
         resume_at=outcome.resume_at,
         is_generated=outcome.is_generated,
+        totals=outcome.totals.with_output(outcome.output),
     )
 
 

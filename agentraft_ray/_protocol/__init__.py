@@ -6,6 +6,7 @@ Events go in, records and commands come out. The host appends the records to the
     records       what its log holds
     state         what the log says: `RunState` is the fold of the records, and refuses those that cannot follow
     journal       the part of the state that a step replays
+    totals        the part of the state that a batch copies into a row
     messages      events and commands
     machine       `RunMachine`, which hosts use
     transitions   which event leads to which rule, depending on the phase of the attempt

@@ -76,6 +76,7 @@ _MEMOS = frozenset({"plan", "_hashed", "_made_from"})  # what follows from the r
 _GIVEN_UP = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
 _FRESH = StepHistory()
+_NOTHING_INHERITED = (FREE, FREE)
 _NOTHING: frozenset[Any] = frozenset()  # what most runs have of most things; a set of their own would take 232 bytes
 
 
@@ -122,6 +123,7 @@ class RunState:
         "admitted_at",
         "approved",
         "approved_to_run",
+        "attempts_ended",
         "attempts_started",
         "blocked",
         "blocks",
@@ -143,8 +145,10 @@ class RunState:
         "head",
         "histories",
         "index",
+        "inherited",
         "journals",
         "keys_of",
+        "max_score",
         "parked",
         "parked_at",
         "paused_s",
@@ -202,6 +206,9 @@ class RunState:
         self.blocks: dict[int, tuple[bytes, ...]] = {}
         self.questions: dict[int, dict[bytes, Question]] = {}  # step -> the open questions of its attempt, by id
         self.attempts_started = 0
+        self.attempts_ended = 0  # without those that a fork has copied
+        self.max_score = 0.0  # the highest probability of an error in the verdicts on attempts
+        self.inherited = _NOTHING_INHERITED  # the cost and charge of the records that a fork has copied
         self.cost = FREE
         self.charged = FREE
         self.rollbacks = 0
@@ -335,6 +342,8 @@ class RunState:
             self._refuse(f"{type(error).__name__}: {error}")
         self.head = chain(self.head, stored)
         self.index += 1
+        if self.forked_from is not None and self.index <= self.forked_from[1]:
+            self.inherited, self.attempts_ended = (self.cost, self.charged), 0
 
     def _refuse(self, why: str) -> None:
         raise LogCorrupted(
@@ -397,6 +406,7 @@ class RunState:
         self._check_payload(output, certificate.output)
         self._check_approval(certificate, plan.step(step))
         self._settle(step, certificate.attempt, record.cost)
+        self._count_verdict(certificate)
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
         self._forget_attempts(step)
@@ -427,6 +437,7 @@ class RunState:
         if certificate.kind != "reject":
             self._refuse("a rejection needs a rejecting verdict")
         self._settle(step, certificate.attempt, record.cost)
+        self._count_verdict(certificate)
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._rewind_journal(step)
@@ -475,6 +486,7 @@ class RunState:
         if record.cause in _GIVEN_UP:
             self._keep_reserved(record.step, record.attempt)
         self._settle(record.step, record.attempt, record.cost)
+        self.attempts_ended += 1
         self.questions.pop(record.step, None)
         history = self.histories.setdefault(record.step, StepHistory())
         history.errors += 1
@@ -686,6 +698,10 @@ class RunState:
         self.attempts_started -= len(record.unmade)
 
     # --- what several records share ----------------------------------------------------------------------------------------
+
+    def _count_verdict(self, certificate: Certificate) -> None:
+        self.attempts_ended += 1
+        self.max_score = max(self.max_score, 1 - certificate.confidence if certificate.passed else certificate.confidence)
 
     def _progress(self, at: float) -> None:
         self.claims = 0

@@ -24,7 +24,7 @@ from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination
 from agentraft_ray.batch._input import BatchInput, RowReader, key_of, text_of_id
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
-from agentraft_ray.batch._outcomes import FINISHED, read_outcome, refresh
+from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._schema import arrow_schema, arrow_table, columns_of, concatenated, data_frame, merged
@@ -417,14 +417,13 @@ class AsyncBatch:
     async def _output(self, table: BatchTable, entry: Entry) -> Any:
         data, run_id = entry.output, table.run_id(entry)
         try:
-            data = data or (await read_outcome(self._client, run_id)).output
+            data = data or await read_output(self._client, await self._client.logs.fold(run_id))
         except (RunNotFound, RunExpired) as error:
             message = (
                 f"The output of row {entry.id!r} of batch {self.name!r} was too large to keep in the batch, and its run has expired. "
                 "Export a batch within the retention of its runs, or configure an archive."
             )
             raise RunExpired(message, run_id=run_id, outcome="succeeded") from error
-        assert data is not None
         return PastType(None if self._runner is None else self._runner.compiled.output_types[-1]).decode(data)
 
     async def _each_chunk(self, table: BatchTable, filters: RowFilter, take: Callable[[list[BatchRow]], object]) -> int:

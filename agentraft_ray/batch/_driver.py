@@ -1,7 +1,7 @@
 """Runs the rows of a batch through a window. Any number of drivers may run one batch concurrently.
 
 A driver keeps no state that matters: a row is marked as running before its run is created, run ids
-follow from row ids, and the result is copied from the log.
+follow from row ids, and a result that was not copied to its row is still in the log.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import Wait, is_for_people
 from agentraft_ray._runtime.window import OnWaiting, RunWait, RunWindow, undecided
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._limits import RowBudget, admit, note_end, pause
-from agentraft_ray.batch._outcomes import FINISHED, applied, error_text, lost, read_outcome, refresh, wait_text
+from agentraft_ray.batch._outcomes import FINISHED, RunOutcome, applied, error_text, lost, read_outcome, refresh, wait_text
 from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._redo import apply_redo
 from agentraft_ray.batch._results import RowStatus
@@ -43,14 +43,20 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 
-__all__ = ["BatchDriver"]
+__all__ = ["BatchDriver", "rows_per_block"]
 
+_BLOCK_FACTOR = 4  # a block has this many times as many rows as may be in progress
 _TICK_S = 0.5  # between two reads of the head, for progress and for pauses by other processes
 _ADMISSION_POLL_S = 0.1
 _BREAKER_COOLDOWNS = 3  # a batch pauses when no row has ended for so many cooldowns of an open breaker
 _CREATION_GRACE_S = 1.0  # for another driver to create the run of a row that it has marked as running
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # the default of `Task.id`
 _OUTAGES = (StoreUnavailable, StoreFull, DurabilityUnverified)
+
+
+def rows_per_block(max_concurrency: int) -> int:
+    """Return the number of rows for which one call of `process` requests slots at a time."""
+    return max(CHUNK_ROWS, _BLOCK_FACTOR * max_concurrency)
 
 
 @dataclass(slots=True)
@@ -200,8 +206,11 @@ class BatchDriver:
                     self._rows[work.entry.position] = work
                     yield str(work.entry.position)
 
-        follow = self._follow if slots is None else partial(self._follow_in_slot, slots)
-        window = RunWindow(follow, self._undecided, self._head.settings.max_concurrency)
+        limit = self._head.settings.max_concurrency
+        if slots is None:
+            window = RunWindow(self._follow, self._undecided, limit)
+        else:  # a whole block queues for slots, or concurrent blocks would end together and leave the slots empty
+            window = RunWindow(partial(self._follow_in_slot, slots), self._undecided, rows_per_block(limit))
         async with contextlib.aclosing(window.results(positions())) as results:
             async for result in results:
                 if result.error is not None:  # the errors of rows are in the table, so this one concerns the batch
@@ -224,7 +233,7 @@ class BatchDriver:
             positions = list(itertools.islice(self._starts, CHUNK_ROWS))
             if not positions:
                 continue
-            head, answers = await self._table.transact(partial(self._admit, positions), positions)
+            head, answers = await self._table.share(partial(self._admit, positions), positions)
             self._head = head
             for position, entry in answers.items():
                 if not (future := self._starts.pop(position)).done():
@@ -237,10 +246,13 @@ class BatchDriver:
                 await self._adopt_running()
                 stalled_since = time.monotonic()
 
-    async def _admit(self, positions: Sequence[int], transaction: Transaction) -> tuple[Head, dict[int, Entry | None]]:
+    def _admit(self, positions: Sequence[int], transaction: Transaction) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
         for position in positions:
             entry = transaction.get(position)
+            if self._starts[position].cancelled():  # the driver was stopped while this change was queued
+                answers[position] = None
+                continue
             verdict = admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
             if verdict == "wait":
                 break
@@ -329,7 +341,7 @@ class BatchDriver:
                     return
                 if wait is not None and wait is not seen:
                     seen = wait
-                    await self._record(work, **({} if wait.stop else {"status": "running"}))
+                    await self._record(work, None, **({} if wait.stop else {"status": "running"}))
                     on_waiting(wait)
                 # If another process is trying a stuck run, this one is not told when it waits again.
                 await asyncio.wait([work.woken], timeout=_TICK_S if is_stuck else None)
@@ -339,14 +351,15 @@ class BatchDriver:
         result = running.result()
         if result.status == "waiting" and not result.is_parked:
             result.raise_for_error()
-        await self._record(work, status="waiting")
+        await self._record(work, RunOutcome(result) if result.status in FINISHED else None, status="waiting")
 
     def _is_stuck(self, wait: RunWait) -> bool:
         """Return True if a run needs a repair, waits for a deadline, or delays a pause."""
         return wait.stop is None if is_for_people(wait.waits) else wait.resume_at is None or self._head.pause is not None
 
-    async def _record(self, work: _Work, **overrides: Any) -> None:
-        outcome = await read_outcome(self._client, self._table.run_id(work.entry))
+    async def _record(self, work: _Work, outcome: RunOutcome | None = None, **overrides: Any) -> None:
+        """Copy the outcome of a run into its row. By default, read it from the log."""
+        outcome = outcome or await read_outcome(self._client, self._table.run_id(work.entry))
         work.entry = await self._table.update(work.entry.position, partial(applied, work.entry, outcome, **overrides))
         self._has_changed.set()
 

@@ -1,27 +1,19 @@
-"""Copies the state of runs from their logs into the rows of a batch. The log is the authority."""
+"""Copies the state of runs into the rows of a batch. The log is the authority."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.records import (
-    AttemptFailed,
-    AttemptRejected,
-    Record,
-    StepCommitted,
-    Wait,
-    abbreviated,
-    in_words,
-    is_for_people,
-)
+from agentraft_ray._protocol.records import Wait, abbreviated, in_words, is_for_people
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end
@@ -31,74 +23,70 @@ from agentraft_ray.batch._table import NOTHING, Amount, BatchTable, Entry, Head
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, add_actions, standing_of
-from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["FINISHED", "RunOutcome", "applied", "error_text", "lost", "read_outcome", "refresh", "wait_text"]
+__all__ = ["FINISHED", "RunOutcome", "applied", "error_text", "lost", "outcome_from", "read_outcome", "read_output", "refresh", "wait_text"]
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 
-_MAX_OUTPUT_BYTES = 16 * 1024  # a larger output is read from the log or the archive
 _MAX_TEXT_CHARS = 2_000
 _MAX_READS = 32
 
 
-@dataclass
+@dataclass(frozen=True)
 class RunOutcome:
-    """The state of a run, without the cost and attempts that a fork shares with its origin."""
+    """The state of a run. For a finished run, that is only its result.
 
-    state: RunState
+    Attributes:
+        waits: The conditions that an unfinished run waits for.
+        has_default: Whether one of its questions is answered automatically at a deadline.
+    """
+
     result: RunResult
-    cost: Amount
-    charged: Amount
-    attempts: int
-    output: bytes | None = field(repr=False)
-    score: float = 0.0
+    waits: tuple[Wait, ...] = ()
+    has_default: bool = False
 
 
 async def read_outcome(client: ClientPort, run_id: str) -> RunOutcome:
     """Read a run from its log. Raises RunNotFound, RunExpired and StoreError."""
-    shared: list[Cost] = [FREE, FREE]
-    attempts, score = 0, 0.0
+    return await outcome_from(client, await client.logs.fold(run_id))
 
-    def note(state: RunState, record: Record) -> None:
-        nonlocal attempts, score
-        if isinstance(record, StepCommitted | AttemptRejected):
-            verdict = record.certificate
-            score = max(score, 1 - verdict.confidence if verdict.passed else verdict.confidence)
-        attempts += isinstance(record, StepCommitted | AttemptRejected | AttemptFailed)
-        if state.forked_from is not None and state.index <= state.forked_from[1]:
-            shared[:], attempts = (state.cost, state.charged), 0
 
-    state = await client.logs.fold(run_id, note)
-    result, outputs, last = standing_of(state), client.outputs_of(state, None), state.plan.size - 1
+async def outcome_from(client: ClientPort, state: RunState) -> RunOutcome:
+    """Return the outcome of a run, and read its output and effects for that."""
+    result = standing_of(state)
+    result.totals = RunTotals.of(state).with_output(await read_output(client, state) if result.success else None)
     if state.may_have_actions:
-        add_actions(result, await outputs.actions())
-    output = (await outputs.fetch((last,)))[last] if result.success else None
-    cost, charged = Amount.of(state.cost) - Amount.of(shared[0]), Amount.of(state.charged) - Amount.of(shared[1])
-    return RunOutcome(state, result, cost, charged, attempts + len(state.proposed), output, score)
+        add_actions(result, await client.outputs_of(state, None).actions())
+    waits = state.parked or () if state.finished is None else ()
+    return RunOutcome(result, waits, any(question.until for asked in state.questions.values() for question in asked.values()))
+
+
+async def read_output(client: ClientPort, state: RunState) -> bytes:
+    """Return the encoded output of a run that has succeeded."""
+    last = state.plan.size - 1
+    return (await client.outputs_of(state, None).fetch((last,)))[last]
 
 
 def _entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
-    state, result = outcome.state, outcome.result
+    result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
-    waits = state.parked or () if state.finished is None else ()
+    inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
     cause, reason = wait_text(waits) if waits else (_cause_of(result), result.error or "")
-    has_default = any(question.until for asked in state.questions.values() for question in asked.values())
     return replace(
         entry,
         status=result.status,
         cause=cause,
         reason=_short(reason),
         started_at=0,
-        log_index=state.index,
-        attempts=attempts + outcome.attempts,
-        cost=cost + outcome.cost,
-        charged=charged + outcome.charged,
-        limit=entry.limit if state.finished is None else NOTHING,
+        log_index=totals.log_index,
+        attempts=attempts + totals.attempts,
+        cost=cost + (Amount.of(result.cost) - inherited_cost),
+        charged=charged + (Amount.of(totals.charged) - inherited_charge),
+        limit=NOTHING if result.status in FINISHED else entry.limit,
         effects=tuple(RowEffect(one.name, one.step, one.status, _json(dict(one.arguments)), _json(one.result)) for one in result.effects),
-        output=outcome.output if len(outcome.output or b"") <= _MAX_OUTPUT_BYTES else None,
-        score=outcome.score,
-        needs_decision=bool(waits) and is_for_people(waits) and not has_default,
+        output=totals.output,
+        score=totals.score,
+        needs_decision=bool(waits) and is_for_people(waits) and not outcome.has_default,
     )
 
 
@@ -110,7 +98,7 @@ def applied(run: Entry, outcome: RunOutcome, head: Head, entry: Entry, *, is_blo
         is_blocked: Whether the run waits for a repair.
         overrides: Fields that the caller knows better, if the run has not finished.
     """
-    is_outdated = entry.generation != run.generation or entry.redo is not None or outcome.state.index < entry.log_index
+    is_outdated = entry.generation != run.generation or entry.redo is not None or outcome.result.totals.log_index < entry.log_index
     if is_outdated:
         return None
     new = _entry_with(entry, outcome)
@@ -170,7 +158,7 @@ async def refresh(client: ClientPort, table: BatchTable, entries: Sequence[Entry
         except (RunExpired, RunNotFound, LogCorrupted) as error:
             await table.update(entry.position, partial(lost, error, entry))
         else:
-            is_short_wait = entry.status == "running" and not is_for_people(outcome.state.parked or ())  # as for a breaker
+            is_short_wait = entry.status == "running" and not is_for_people(outcome.waits)  # as for a breaker
             overrides: dict[str, Any] = {"status": "running"} if is_short_wait else {}
             await table.update(entry.position, partial(applied, entry, outcome, **overrides))
 

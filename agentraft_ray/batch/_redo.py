@@ -12,11 +12,12 @@ import contextlib
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import budget_spec
 from agentraft_ray._runtime.forking import first_step_to_run
 from agentraft_ray._runtime.run_log import is_partial
 from agentraft_ray.batch._limits import RowBudget
-from agentraft_ray.batch._outcomes import RunOutcome, applied, read_outcome
+from agentraft_ray.batch._outcomes import applied, outcome_from
 from agentraft_ray.batch._ports import CoordinatorPort
 from agentraft_ray.batch._table import BatchTable, Entry, Head
 from agentraft_ray.errors import AgentRaftError, RunIdConflict, RunWaiting
@@ -32,14 +33,13 @@ async def apply_redo(coordinator: CoordinatorPort, table: BatchTable, entry: Ent
     """Reopen or fork the run of a row, and return the row without its request."""
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
-    outcome = await read_outcome(client, table.run_id(entry))
-    state = outcome.state
+    state = await client.logs.fold(table.run_id(entry))
     step = redo.step or first_step_to_run(state, plan)
     is_changed = state.plan.fingerprint != plan.fingerprint
     is_forked = await client.store.meta(table.run_id(entry, next_generation=True)) is not None  # before a crash
     if is_forked or (step and (redo.step or redo.discards or is_changed)):
-        return await _fork(coordinator, table, entry, budget, outcome)
-    if outcome.result.status in ("failed", "cancelled") and state.index <= entry.log_index:
+        return await _fork(coordinator, table, entry, budget, state)
+    if state.finished is not None and state.finished.outcome != "succeeded" and state.index <= entry.log_index:
         limits = budget.for_run(entry.held, state.charged)
         try:
             await coordinator.reopen(state.run_id, budget=limits, by=redo.by, fresh=redo.fresh)
@@ -49,15 +49,16 @@ async def apply_redo(coordinator: CoordinatorPort, table: BatchTable, entry: Ent
     return await table.update(entry.position, lambda _, now: replace(now, redo=None) if now.generation == entry.generation else None)
 
 
-async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: RunOutcome) -> Entry:
+async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, budget: RowBudget, origin: RunState) -> Entry:
     redo, client, plan = entry.redo, coordinator.client, coordinator.compiled.plan
     assert redo is not None
     run_id, new_id = table.run_id(entry), table.run_id(entry, next_generation=True)
-    if origin.state.finished is None:
+    if origin.finished is None:
         await _cancel(coordinator, run_id, redo.by)
-        origin = await read_outcome(client, run_id)
-    step = redo.step or first_step_to_run(origin.state, plan)
-    if step and redo.step and (changed := first_step_to_run(origin.state, plan)) and _is_before(plan, changed, step):
+        origin = await client.logs.fold(run_id)
+    outcome = await outcome_from(client, origin)
+    step = redo.step or first_step_to_run(origin, plan)
+    if step and redo.step and (changed := first_step_to_run(origin, plan)) and _is_before(plan, changed, step):
         step = changed
     if limits := budget.for_run(entry.held):  # enough for the whole pipeline, because a fork counts the shared steps too
         plan = plan.within(budget_spec(limits))
@@ -78,7 +79,7 @@ async def _fork(coordinator: CoordinatorPort, table: BatchTable, entry: Entry, b
         if not step and not is_forked:  # the run has succeeded before the cancellation arrived
             return replace(now, redo=None)
         scratch = replace(head)  # the origin has not ended as a row, so it must not count as one
-        last = applied(entry, origin, scratch, replace(now, redo=None)) or now
+        last = applied(entry, outcome, scratch, replace(now, redo=None)) or now
         earlier = (last.cost, last.charged, last.attempts)
         cleared = replace(last, cause="", reason="", output=None, needs_decision=False, redo=None, log_index=0)
         return replace(cleared, status="running", generation=now.generation + 1, earlier=earlier, limit=last.charged + now.held)

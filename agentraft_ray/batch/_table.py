@@ -14,13 +14,15 @@ entries and change only with them, so a change that is applied twice counts once
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import random
 import re
 import secrets
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -289,6 +291,12 @@ class Transaction:
             head.cost, head.charged, head.held = head.cost - old.cost, head.charged - old.charged, head.held - old.held
             self._store(entry)
 
+    def change(self, position: int, change: Change) -> Entry:
+        """Apply a change to a row that was loaded, and return its entry."""
+        old = self.get(position)
+        self.put(new := change(self.head, old) or old)
+        return new
+
     def _store(self, entry: Entry) -> None:
         head = self.head
         head.counts[entry.status] += 1
@@ -302,6 +310,12 @@ class Transaction:
         self._values[field] = self.writes[field] = value
 
 
+class _Queued(NamedTuple):
+    work: Callable[[Transaction], Any]
+    positions: Sequence[int]
+    future: asyncio.Future[Any]
+
+
 class BatchTable:
     """The stored form of one batch, for one event loop. Values are encrypted as the logs are."""
 
@@ -312,7 +326,8 @@ class BatchTable:
         self._logs = logs
         self._stored_as = f"batch.{name}"
         self._lock = asyncio.Lock()
-        self._queue: list[tuple[int, Change, asyncio.Future[Entry]]] = []
+        self._queue: list[_Queued] = []
+        self._last: asyncio.Future[Any] | None = None
         self._writer: asyncio.Task[None] | None = None
 
     def run_id(self, entry: Entry, *, next_generation: bool = False) -> str:
@@ -404,46 +419,54 @@ class BatchTable:
 
         return await self.transact(work)
 
-    async def update(self, position: int, change: Change) -> Entry:
-        """Change one row and return its entry. Concurrent calls share a transaction."""
-        future: asyncio.Future[Entry] = asyncio.get_running_loop().create_future()
-        self._queue.append((position, change, future))
+    async def share(self, work: Callable[[Transaction], T], positions: Sequence[int]) -> T:
+        """Like `transact`, but concurrent calls share a transaction, in the order of the calls.
+
+        `work` is applied even if the caller is cancelled. If it raises, all calls that wait fail.
+        """
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._queue.append(_Queued(work, positions, future))
+        self._last = future
         if self._writer is None or self._writer.done():
             self._writer = asyncio.create_task(self._write_queued())
-        return await future
+        return await asyncio.shield(future)
+
+    async def update(self, position: int, change: Change) -> Entry:
+        """Change one row and return its entry. See `share`."""
+        return await self.share(lambda transaction: transaction.change(position, change), [position])
 
     async def flush(self) -> None:
-        """Wait for the queued changes, including those whose callers were cancelled."""
-        if self._writer is not None:
-            await asyncio.wait([self._writer])
+        """Wait for the changes queued so far, including those whose callers were cancelled."""
+        if self._writer is not None and self._last is not None:
+            await asyncio.wait([self._writer, self._last], return_when=asyncio.FIRST_COMPLETED)
 
     async def _write_queued(self) -> None:
         while self._queue:
-            queued, self._queue = self._queue[:CHUNK_ROWS], self._queue[CHUNK_ROWS:]
+            sizes = itertools.accumulate(len(one.positions) for one in self._queue[:CHUNK_ROWS])
+            count = max(1, sum(size <= CHUNK_ROWS for size in sizes))
+            queued, self._queue = self._queue[:count], self._queue[count:]
             try:
-                entries = await self.update_many([(position, change) for position, change, _ in queued])
+                results = await self.transact(partial(_apply_all, queued), [position for one in queued for position in one.positions])
             except Exception as error:  # noqa: BLE001 - raised to the callers
                 queued, self._queue = queued + self._queue, []
-                for _, _, future in queued:
-                    if not future.done():
-                        future.set_exception(error)
+                for one in queued:
+                    one.future.set_exception(error)
+                    one.future.exception()  # its caller may be gone
                 return
-            for (_, _, future), entry in zip(queued, entries, strict=True):
-                if not future.done():
-                    future.set_result(entry)
+            for one, result in zip(queued, results, strict=True):
+                one.future.set_result(result)
 
     async def update_many(self, changes: Sequence[tuple[int, Change]]) -> list[Entry]:
         """Change rows in one transaction, and return their entries."""
 
         async def work(transaction: Transaction) -> list[Entry]:
-            entries = []
-            for position, change in changes:
-                old = transaction.get(position)
-                entries.append(change(transaction.head, old) or old)
-                transaction.put(entries[-1])
-            return entries
+            return list(itertools.starmap(transaction.change, changes))
 
         return await self.transact(work, [position for position, _ in changes]) if changes else []
+
+
+async def _apply_all(queued: Sequence[_Queued], transaction: Transaction) -> list[Any]:
+    return [one.work(transaction) for one in queued]
 
 
 def _page_of(position: int) -> str:

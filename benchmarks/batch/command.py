@@ -65,14 +65,17 @@ def memory_report(small: Memory, large: Memory) -> tuple[str, bool]:
 
 def timing_report(timings: Sequence[Timing]) -> tuple[str, bool]:
     """Return the table of throughput and repeated calls, and whether it meets the target."""
-    rates, rows = {}, []
+    rates, busy, rows = {}, {}, []
     for system in (PLAIN, OURS):
         own = [one for one in timings if one.system == system]
         rates[system] = statistics.median(one.rows / one.seconds for one in own if not one.is_killed)
+        busy[system] = statistics.median(one.rows / one.busy_s for one in own if not one.is_killed)
         repeated = sum(one.repeated for one in own if one.is_killed)
-        rows.append((system, f"{rates[system]:.1f}", f"{rates[system] / rates[PLAIN]:.2f}", f"{repeated:,}"))
+        cells = [cell for rate in (rates, busy) for cell in (f"{rate[system]:.1f}", f"{rate[system] / rate[PLAIN]:.2f}")]
+        rows.append((system, *cells, f"{repeated:,}"))
     title = f"{timings[0].rows:,} rows, three steps of 200 ms (target: at least {_MIN_THROUGHPUT})"
-    text = "\n".join([heading(title), table(("", "rows per second", "ratio", "calls repeated after a kill"), rows)])
+    columns = ("", "rows per second", "ratio", "first to last call", "ratio", "calls repeated after a kill")
+    text = "\n".join([heading(title), table(columns, rows)])
     return text, rates[OURS] >= _MIN_THROUGHPUT * rates[PLAIN]
 
 

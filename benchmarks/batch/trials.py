@@ -19,7 +19,7 @@ from agentraft_ray import RulesVerifier, wrap
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._ray_data import BLOCKS_PER_ACTOR, in_blocks
-from benchmarks.batch.work import STEPS, PlainStage
+from benchmarks.batch.work import STEP_S, STEPS, PlainStage
 
 __all__ = ["OURS", "PLAIN", "Memory", "Timing", "measure_memory", "measure_timings"]
 
@@ -38,12 +38,19 @@ class Memory(msgspec.Struct):
 
 
 class Timing(msgspec.Struct):
-    """One job from Parquet to Parquet. `repeated` is the number of calls beyond three for each row."""
+    """One job from Parquet to Parquet.
+
+    Attributes:
+        busy_s: The time from the start of the first call to the end of the last one. It leaves out
+            the start of Ray Data's processes, which makes any two systems look more alike.
+        repeated: The number of calls beyond three for each row.
+    """
 
     system: str
     is_killed: bool
     rows: int
     seconds: float
+    busy_s: float
     repeated: int
 
 
@@ -121,4 +128,5 @@ def _timed(system: str, stage: Callable[[Any, str], Any], folder: Path, rows: in
     stage(ray.data.read_parquet(source), folder.name).write_parquet(str(folder / "out"))
     seconds = time.monotonic() - began
     _check_output(folder, rows)
-    return Timing(system, is_killed, rows, seconds, len((folder / "calls").read_text().splitlines()) - rows * len(STEPS))
+    calls = [float(line.split()[0]) for line in (folder / "calls").read_text().splitlines()]
+    return Timing(system, is_killed, rows, seconds, max(calls) + STEP_S - min(calls), len(calls) - rows * len(STEPS))

@@ -99,12 +99,12 @@ async def test_run_that_the_store_has_forgotten_is_not_repeated(monkeypatch: pyt
     shop, skipped_s, real_time = Shop(), 0, time.time
     store = InMemoryCheckpointStore(clock=lambda: time.monotonic() + skipped_s)
 
-    async def crash(*_: object) -> None:
+    def crash(*_: object, **__: object) -> None:
         raise StoreUnavailable("lost before the result was recorded")
 
     async with coordinator_of(*shop.steps(), store=store) as coordinator:
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
-            patch.setattr("agentraft_ray.batch._driver.read_outcome", crash)
+            patch.setattr("agentraft_ray.batch._driver.applied", crash)
             await batch_of(coordinator, tickets(1)).run()
     skipped_s = 2 * Limits.idempotency_ttl_s
     monkeypatch.setattr(time, "time", lambda: real_time() + skipped_s)

@@ -1,0 +1,41 @@
+"""The totals of a run, which its result carries so that a batch need not read the log."""
+
+from __future__ import annotations
+
+import msgspec
+
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["RunTotals"]
+
+_MAX_OUTPUT_BYTES = 16 * 1024
+
+
+class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The part of a run's state that a row of a batch stores besides the public result.
+
+    Attributes:
+        log_index: The length of the log.
+        attempts: The attempts that have ended or wait for a decision, without inherited ones.
+        score: The highest score that a verifier gave to an attempt.
+        charged: The spending that counts against the budget.
+        inherited: The parts of the cost and of `charged` that a fork shares with its origin.
+        output: The encoded output, or None if there is none or it is too large to keep twice.
+    """
+
+    log_index: int = 0
+    attempts: int = 0
+    score: float = 0.0
+    charged: Cost = FREE
+    inherited: tuple[Cost, Cost] = (FREE, FREE)
+    output: bytes | None = None
+
+    @classmethod
+    def of(cls, state: RunState) -> RunTotals:
+        """Return the totals of a run, without its output."""
+        return cls(state.index, state.attempts_ended + len(state.proposed), state.max_score, state.charged, state.inherited)
+
+    def with_output(self, output: bytes | None) -> RunTotals:
+        """Return the totals with the encoded output of the run, if that is small."""
+        return self if output is None or len(output) > _MAX_OUTPUT_BYTES else msgspec.structs.replace(self, output=output)
