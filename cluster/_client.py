@@ -20,6 +20,7 @@ import msgspec
 import uvloop
 
 from agentraft_ray._identity import check_run_id
+from agentraft_ray._in_evaluation import reject_in_evaluation
 from agentraft_ray._protocol.records import decode_record, needs_people
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
@@ -458,6 +459,7 @@ class ClusterClient:
         on_waiting: OnWaiting | None = None,
     ) -> Subscriber:
         """Submit a task (None: follow an existing run); returns when it is stored. Raises RunIdConflict, StoreError ..."""
+        reject_in_evaluation("submit a run to a cluster, where its effects would be real")
         check_run_id(run_id)
         record = None if task is None else task_record(task, compiled.limits)
         limits = None if budget is None else budget_spec(budget)

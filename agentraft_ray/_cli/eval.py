@@ -60,6 +60,7 @@ _PROGRESS_S = 2.0
 @click.option("--yes", "-y", is_flag=True, help="Let undeclared tools, and I/O that bypasses the context, run again without asking.")
 @click.option("--budget", multiple=True, metavar="NAME=N", help="A limit on the whole evaluation: tokens or usd.")
 @click.option("--name", help="The name under which results are stored. The same name resumes the evaluation (default: a new one).")
+@click.option("--ignore-code-changes", is_flag=True, help="Resume although the application's source has changed.")
 @click.option("--verifier", default="", metavar="MODULE:VERIFIER", help="The verifier (default: as for `run`).")
 @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
 @click.option("--cluster/--no-cluster", default=None, help="Run on Ray (default: if RAY_ADDRESS is set) or in this process.")
@@ -106,8 +107,9 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
             options["trial"],
             options["concurrency"],
             None if options["quiet"] else _Progress(printer),
+            options["ignore_code_changes"],
         )
-        experiment = _experiment(compile_pipeline, options, _command(name))
+        experiment = _experiment(compile_pipeline, options, work.pipeline, _command(name))
         with _deployment(place, options["cluster"]) as deploy:
             evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
     return _report(printer, EvaluationReport(evaluation, earlier), options)
@@ -125,7 +127,7 @@ def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPi
     return load_reference(pipeline, verifier, settings).compiled
 
 
-def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mapping[str, Any], command: str) -> Experiment:
+def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mapping[str, Any], path: str, command: str) -> Experiment:
     from agentraft_ray.evaluation._engine import faults_named  # noqa: PLC0415
     from agentraft_ray.evaluation._injection import Safety  # noqa: PLC0415
     from agentraft_ray.evaluation._jobs import Experiment  # noqa: PLC0415
@@ -147,6 +149,7 @@ def _experiment(compile_pipeline: Callable[[], CompiledPipeline], options: Mappi
         independent_reads=frozenset(options["independent_read"]),
         safety=Safety(frozenset((*options["read_only"], *options["independent_read"])), dict(stubs)),
         command=command,
+        path=path,
     )
 
 

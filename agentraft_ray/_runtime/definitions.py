@@ -17,7 +17,7 @@ from agentraft_ray.errors import StoreFull
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["Definition", "DefinitionRecorder", "definition_in", "document_name", "step_modules", "with_redact_path"]
+__all__ = ["Definition", "DefinitionRecorder", "application_modules", "definition_in", "document_name", "step_modules", "with_redact_path"]
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
@@ -87,7 +87,7 @@ class DefinitionRecorder:
         self._is_done = True
 
     def _definition(self) -> Definition | None:
-        modules = _application_modules([] if isinstance(self._pipeline, str) else step_modules(self._pipeline))
+        modules = application_modules([] if isinstance(self._pipeline, str) else step_modules(self._pipeline))
         pipeline = self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
         settings = with_redact_path(self._settings, modules)
         if settings is None:
@@ -98,7 +98,7 @@ class DefinitionRecorder:
         return Definition(pipeline, verifier, settings) if pipeline and verifier else None
 
 
-def _application_modules(first: list[str]) -> list[str]:
+def application_modules(first: list[str]) -> list[str]:
     """Return `first`, then the loaded modules of the same packages or outside of site-packages, then the main program."""
     packages = {name.partition(".")[0] for name in first}
     found = []

@@ -21,6 +21,7 @@ from typing import Any, Protocol, Self, TypeVar
 
 import msgspec
 
+from agentraft_ray._in_evaluation import in_evaluation
 from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._providers.limited_calls import count_tokens, current_limits
@@ -141,6 +142,7 @@ class RunningStep:
         ctx.host = self
         labelled = running_step.set(ctx)
         self._interceptor = current_interceptor.get()
+        evaluated = None if self._interceptor is None else in_evaluation.set(True)
         limits = self._compiled.limit_scope(ctx.run_id, self._runner.permits)
         limited = current_limits.set(limits and replace(limits, wait=self._wait_for_permit))
         try:
@@ -169,6 +171,8 @@ class RunningStep:
             self._close()
             running_step.reset(labelled)
             current_limits.reset(limited)
+            if evaluated is not None:
+                in_evaluation.reset(evaluated)
         if self._journal is not None:
             await self._journal.execution.flush()
             self._release_journal()

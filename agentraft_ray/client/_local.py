@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._in_evaluation import reject_in_evaluation
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import needs_people
@@ -27,6 +28,7 @@ from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
 from agentraft_ray._runtime.recovery import changed_pipeline
 from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray._runtime.window import OnWaiting, RunWait
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Submitted, background_result
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, RunWaiting, StoreError
@@ -303,6 +305,8 @@ class LocalConnection:
     def _submission(
         self, host: _Host, run_id: str, task: Task | None, budget: Budget | None, *, in_background: bool
     ) -> RunRequest[LocalPipeline]:
+        if self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore):
+            reject_in_evaluation("start a run in a durable store, which would record stubbed effects as real")
         return RunRequest(
             run_id,
             host.hosted,

@@ -14,12 +14,12 @@ from agentraft_ray._runtime.outputs import History, PastType, task_copy
 from agentraft_ray.evaluation._injection import Injection
 from agentraft_ray.evaluation._recording import Recording
 from agentraft_ray.evaluation._sandbox import SandboxRun
-from agentraft_ray.evaluation._scoring import MAX_REASON_CHARS, usage_of
+from agentraft_ray.evaluation._scoring import MAX_REASON_CHARS, Stability, usage_of
 from agentraft_ray.evaluation._trials import Catch, TrialRun, Usage
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["Detector"]
+__all__ = ["Detector", "guard_objections"]
 
 
 class Detector:
@@ -53,16 +53,16 @@ class Detector:
             return TrialRun(outcome="inconclusive", detail=f"The verifier {catch.by} failed: {catch.reason}", spent=spent), verdict.cost
         return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
 
-    def guard(self, run: SandboxRun) -> TrialRun:
+    def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether the guard of a run that stopped there has detected the changed arguments."""
-        verdicts, injection, spent = run.interceptor.verdicts, run.interceptor.injection, usage_of(run.spent)
-        assert injection is not None
+        verdicts, spent = run.interceptor.verdicts, usage_of(run.spent)
         if verdicts is None:
             return TrialRun(outcome="inconclusive", detail="The replay did not reach the guard without a new call.", spent=spent)
-        if objection := next((one for one in verdicts if one.blocks or one.outcome == "abstain"), None):
-            return TrialRun(
-                outcome="detected", caught=Catch(objection.rule, injection.step, objection.hint[:MAX_REASON_CHARS]), spent=spent
-            )
+        found = guard_objections(run)
+        if catch := next((one for one in found if not stability.doubt_about(one.step, one.by)), None):
+            return TrialRun(outcome="detected", caught=catch, spent=spent)
+        if found:
+            return TrialRun(outcome="inconclusive", detail=stability.doubt_about(found[0].step, found[0].by), spent=spent)
         if all(one.passed for one in verdicts):
             return TrialRun(outcome="missed", spent=spent)
         return TrialRun(outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent)
@@ -93,6 +93,14 @@ class Detector:
             return VerificationResult.fault(f"there was no verdict within {timeout_s:g} s", verifier=compiled.verifier_of(step).name)
         assert verdict is not None
         return verdict
+
+
+def guard_objections(run: SandboxRun) -> list[Catch]:
+    """Return the blocks and abstentions of the guard at which a run has stopped."""
+    injection = run.interceptor.injection
+    assert injection is not None
+    objecting = (one for one in run.interceptor.verdicts or () if one.blocks or one.outcome == "abstain")
+    return [Catch(one.rule, injection.step, one.hint[:MAX_REASON_CHARS]) for one in objecting]
 
 
 def _catch(verdict: VerificationResult, step: str) -> Catch:

@@ -30,6 +30,7 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.client._coordinator import Coordinator
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import AgentRaftError, BatchNotFound, FingerprintMismatch, InvalidConfig
+from agentraft_ray.evaluation._code import changed_code, module_digests, notebook_digests
 from agentraft_ray.evaluation._faults import Fault
 from agentraft_ray.evaluation._injection import Safety
 from agentraft_ray.evaluation._jobs import MAX_JOB_BYTES, CleanJob, Experiment, JobResult, JobStep, TrialJob
@@ -56,6 +57,7 @@ _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
 _TRIALS_PER_JOB = 8
 _FREE_TRIALS_PER_JOB = 2_000  # where verifiers of fixed rules do all the work
 _OTHER_TASKS = 3  # whose values a fault can use
+_MAX_LISTED = 25
 _NEVER = 1_000_000_000  # failed jobs in a row that open the breaker
 
 
@@ -99,6 +101,7 @@ async def evaluate(
     budget: Budget | None = None,
     run_budget: Budget | None = None,
     name: str | None = None,
+    ignore_code_changes: bool = False,
     store: CheckpointStore | str | Path | None = None,
     encryption_key: bytes | str | None = None,
     cluster: ClusterPort | None = None,
@@ -144,7 +147,8 @@ async def evaluate(
             that has started, at most eight faults, is finished.
         run_budget: The budget of each run, which `wrap` calls `budget`.
         name: The name under which results are stored. An evaluation with the same name and
-            settings resumes, even if code has changed. Defaults to a new name.
+            settings resumes. Defaults to a new name.
+        ignore_code_changes: Whether to resume although the application's source has changed.
         store: The store of those results; see `wrap`. Defaults to "memory", or to the default of
             `wrap` if `runs` must be read from it.
         encryption_key: The key of that store; see `wrap`.
@@ -157,11 +161,12 @@ async def evaluate(
         The report. Its `evaluation` has the record of each trial.
 
     Raises:
-        InvalidConfig: An argument is invalid, or an undeclared tool was not confirmed.
+        InvalidConfig: An argument is invalid, an undeclared tool was not confirmed, or the stored
+            results are those of other code.
         RunNotFound: One of `runs` does not exist.
         AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
     """
-    found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    path, found = (pipeline, import_object(pipeline)) if isinstance(pipeline, str) else ("", pipeline)
     if isinstance(found, Pipeline):
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
@@ -180,11 +185,12 @@ async def evaluate(
         answer=answer,
         independent_reads=independent,
         safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {})),
+        path=path,
     )
     run_ids = sorted(_names("runs", runs))
     store = "memory" if store is None and cluster is None and (source is not None or not run_ids) else store
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
-    campaign = Campaign(list(tasks), run_ids, name or new_name(), confirm, budget, trial, max_concurrency, on_progress)
+    campaign = Campaign(list(tasks), run_ids, name or new_name(), confirm, budget, trial, max_concurrency, on_progress, ignore_code_changes)
     return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
 
 
@@ -202,7 +208,7 @@ def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
     """Return the given faults, or all built-in faults for None. Raises InvalidConfig."""
     found = []
     for one in FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults:
-        if not isinstance(one, Fault) and one not in FAULTS:
+        if not isinstance(one, Fault) and not (isinstance(one, str) and one in FAULTS):
             raise InvalidConfig(f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {one!r:.100}.")
         found.append(one if isinstance(one, Fault) else FAULTS[one])
     _check_unique("fault names", (fault.name for fault in found))
@@ -231,14 +237,15 @@ class Campaign:
     trial: str = ""
     max_concurrency: int = 16
     on_progress: Callable[[BatchStatus], None] | None = field(default=None, repr=False)
+    ignore_code_changes: bool = False
 
 
 async def run_campaign(experiment: Experiment, campaign: Campaign, deploy: Callable[..., Coordinator], source: Client | None) -> Evaluation:
     """Run an evaluation. `deploy` is `wrap` with the store or cluster of the jobs."""
     compiled = experiment.compile()
     _check(experiment, campaign, compiled)
-    if experiment.mode == "detect":
-        experiment = dataclasses.replace(experiment, controls=0)
+    code = notebook_digests() | module_digests(compiled.pipeline)
+    experiment = dataclasses.replace(experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls)
     async with AsyncExitStack() as coordinators:
         jobs = _Jobs(experiment, campaign, compiled, deploy, coordinators)
         return await _Driver(experiment, campaign, compiled, jobs).run(source)
@@ -274,6 +281,8 @@ class _Jobs:
     Attributes:
         tools: The undeclared tools that have run.
         incomplete: Why the batch has paused, or "".
+        is_resumed: Whether the batch already had results.
+        changed: The modules that differ from those with which a job has run.
     """
 
     def __init__(
@@ -286,6 +295,9 @@ class _Jobs:
     ) -> None:
         self.tools: set[str] = set()
         self.incomplete = ""
+        self.is_resumed = False
+        self.changed: set[str] = set()
+        self._code = dict(experiment.code)
         self._experiment = experiment
         self._campaign = campaign
         self._deploy = deploy
@@ -298,7 +310,8 @@ class _Jobs:
 
     def _new_coordinator(self) -> Coordinator:
         safety = dataclasses.replace(self._experiment.safety, allowed=self._allowed)
-        step = Step("job", JobStep(dataclasses.replace(self._experiment, safety=safety)))
+        # A cluster restores a run with the latest pipeline of its fingerprint, so each evaluation needs its own.
+        step = Step("job", JobStep(dataclasses.replace(self._experiment, safety=safety)), version=self._batch_name)
         limits = Limits(max_payload_bytes=MAX_JOB_BYTES)
         options = {"verifier": NoVerifier(), "max_retries": 0, "failure_threshold": _NEVER, "cooldown_seconds": 0.0, "limits": limits}
         coordinator = self._deploy(Pipeline([step], self._pipeline_name), **options)
@@ -328,11 +341,28 @@ class _Jobs:
             self._allowed = self._allowed.union(new)
             self.coordinator = self._new_coordinator()
 
-    async def retry_failed(self) -> None:
-        """Run the jobs again that failed before the evaluation was resumed."""
+    async def resume(self) -> None:
+        """Check the code of an earlier evaluation with this name, and run its failed jobs again."""
         with suppress(BatchNotFound):
-            if (await self._batch().status()).failed:
+            status = await self._batch().status()
+            for row in await self._batch().rows(status="succeeded", limit=1, refresh=False):
+                self.is_resumed = True
+                self._result(row.output)
+            if status.failed:
                 await self._batch().retry()
+
+    def _result(self, data: bytes) -> JobResult:
+        """Decode the result of a job. Raises InvalidConfig if it ran with other code."""
+        result, campaign = msgspec.msgpack.decode(data, type=JobResult), self._campaign
+        self.changed |= changed_code(result.code, self._code)
+        result.code = {}
+        if self.changed and not (campaign.ignore_code_changes or campaign.trial):
+            raise InvalidConfig(
+                f"the code of evaluation {campaign.name!r} must be that of its results, got changes in {_listed(self.changed)}. Use a new "
+                "name, and restart a cluster that has loaded the old code. If the changes cannot affect the results, pass "
+                "ignore_code_changes=True (--ignore-code-changes)."
+            )
+        return result
 
     async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
         """Return the result of each job, or None if the batch paused before it. A job that needed a confirmation continues as a new row."""
@@ -365,9 +395,10 @@ class _Jobs:
         found = {}
         for row in await batch.rows(refresh=False):
             if row.id in indexes and row.status == "failed":
-                raise AgentRaftError(f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {row.reason}", run_id=row.run_id)
+                reason = row.reason.rpartition("NonRetryableError: ")[2]  # without the words about the job's own step
+                raise AgentRaftError(f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {reason}", run_id=row.run_id)
             if row.id in indexes and row.status == "succeeded":
-                found[indexes[row.id]] = msgspec.msgpack.decode(row.output, type=JobResult)
+                found[indexes[row.id]] = self._result(row.output)
         if len(found) < len(jobs):
             reason = status.reason or f"{len(jobs) - len(found)} jobs were cancelled or are waiting."
             self.incomplete = f"{reason} To continue, repeat the evaluation with the name {self._campaign.name!r}."
@@ -381,9 +412,23 @@ def _continued(job: Job, result: JobResult) -> Job:
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     """Return a digest of the settings that stored results depend on."""
     names = [[fault.name for fault in experiment.faults], experiment.steps, experiment.independent_reads, set(experiment.safety.stubs)]
-    functions = [getattr(one, "__qualname__", one is not None) for one in (experiment.scorer, experiment.answer)]
+    steps = [step.fn for step in compiled.pipeline.block]
+    functions = [experiment.path, *map(_label, (experiment.scorer, experiment.answer, *steps))]
     numbers = [experiment.mode, experiment.seed, experiment.repeats, experiment.controls, experiment.unprotected]
     return digest_of_parts(msgspec.json.encode([compiled.plan.spec, names, functions, numbers], order="deterministic"))
+
+
+def _label(function: object) -> object:
+    """Return what tells a function from others, and is the same in every process."""
+    if isinstance(function, partial):
+        bound = (*function.args, *function.keywords.values())
+        return [_label(function.func), *(repr(one) for one in bound if isinstance(one, str | int | float))]
+    return getattr(function, "__qualname__", type(function).__qualname__)
+
+
+def _listed(names: Collection[str], separator: str = ", ") -> str:
+    more = [f"and {len(names) - _MAX_LISTED} more"] if len(names) > _MAX_LISTED else []
+    return separator.join([*sorted(names)[:_MAX_LISTED], *more])
 
 
 class _Driver:
@@ -404,7 +449,7 @@ class _Driver:
             planned = _around(planned, campaign.trial)
         calls_tools = experiment.mode == "full" or campaign.tasks or experiment.unprotected
         self._jobs.confirm(known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (), is_first=True)
-        await self._jobs.retry_failed()
+        await self._jobs.resume()
         assessed = await self._jobs.run_all(planned[:1])  # it shows early which tools are needed, and whether the scorer works
         assessed += await self._jobs.run_all(planned[1:])
         results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
@@ -421,7 +466,7 @@ class _Driver:
             clean_runs=tuple(clean_runs),
             trials=tuple(trials),
             incomplete=self._jobs.incomplete,
-            warnings=tuple(self._warnings(clean_runs, trials)),
+            warnings=(*self._warnings(clean_runs, trials), *self._gaps([one for one in assessed if one is not None], trials)),
         )
 
     def _task(self, task: Task) -> CleanJob:
@@ -468,9 +513,13 @@ class _Driver:
         return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
 
     def _warnings(self, clean_runs: Sequence[CleanRun], trials: Sequence[Trial]) -> Iterable[str]:
-        if skipped := [one for one in clean_runs if one.skipped]:
-            yield f"No faults were injected into {len(skipped)} of {len(clean_runs)} tasks. {skipped[0].task_id}: {skipped[0].skipped}"
-        if self._experiment.scorer is None and (differing := sum(bool(one.controls_differing) for one in clean_runs)):
+        differing = sum(bool(one.controls_differing) for one in clean_runs)
+        if differing and self._experiment.scorer is not None:
+            yield (
+                f"{differing} of {len(clean_runs)} tasks fail or are wrong when they are repeated without a fault, so some stopped and "
+                "silent trials have another cause."
+            )
+        elif differing:
             yield (
                 f"{differing} of {len(clean_runs)} tasks end differently when they are repeated without a fault, so a difference from "
                 "the clean run proves nothing. Pass a scorer."
@@ -484,6 +533,27 @@ class _Driver:
             )
         if self._jobs.tools:
             yield f"These tools are declared neither as effects nor as read-only, and have run: {', '.join(sorted(self._jobs.tools))}."
+        if self._jobs.is_resumed:
+            yield (
+                f"Results of an earlier evaluation named {self._campaign.name!r} were reused. Use a new name if data, prompt files, models "
+                "or the arguments of the pipeline have changed since."
+            )
+        if self._jobs.changed:
+            yield f"Some results are those of other code, with changes in {_listed(self._jobs.changed)}."
+
+    def _gaps(self, assessed: Sequence[JobResult], trials: Sequence[Trial]) -> Iterable[str]:
+        """Describe what the trials have not tested."""
+        if stale := {rule for one in assessed for _, rule in one.stability.stale_rules}:
+            yield (
+                f"These guard rules object to the stored runs' own effects, perhaps because those have already happened: {_listed(stale)}. "
+                "Trials in which they object are inconclusive. Test them with tasks that have not run."
+            )
+        experiment = self._experiment
+        if experiment.faults and (places := {place for one in assessed for place in one.uncovered}):
+            yield f"No faults were injected into {_listed(places, '; ')}."
+        wanted = {fault.name for fault in experiment.faults if any(experiment.injects(fault, kind) for kind in fault.sites)}
+        if trials and not self._jobs.incomplete and not self._campaign.trial and (unused := wanted - {trial.fault for trial in trials}):
+            yield f"These faults found nothing to change, and were not tested: {_listed(unused)}."
 
 
 def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:

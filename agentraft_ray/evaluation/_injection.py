@@ -5,13 +5,14 @@ from __future__ import annotations
 import dataclasses
 import errno
 import functools
+import inspect
 import json
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._protocol.records import CallRecorded, GuardCheck
 from agentraft_ray._runtime.journal.call import CallOutcome
 from agentraft_ray._runtime.journal.interception import ChangedArguments, InjectedError, InterceptedCall, Substitute
 from agentraft_ray._runtime.journal.recording import encode_view
@@ -20,7 +21,7 @@ from agentraft_ray._runtime.outputs import OutputType, PastType
 from agentraft_ray._runtime.traces import traced_call
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
-from agentraft_ray.errors import NonRetryableError, OutputMismatch
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputMismatch
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Disruption
 from agentraft_ray.evaluation._recording import BUILT_IN_READS, Recording, Site, is_same_effect
 from agentraft_ray.guard import RuleVerdict
@@ -92,7 +93,8 @@ class TrialInterceptor:
         is_quiet: Whether the run's failures are expected, and are not logged.
         undeclared: The tools that the run needed but was not allowed to call. The run has then failed.
         tools: The tools that have run.
-        verdicts: With `stops_at_guard`, the guard's verdicts.
+        verdicts: With `stops_at_guard`, the verdicts that can block the effect.
+        invalid_stub: Why a stub could not be used, or "". The run has then failed.
         replayed: The recorded cost of the work that was replaced.
         skipped_cost: The recorded cost of the step whose output is replaced.
     """
@@ -115,6 +117,7 @@ class TrialInterceptor:
         self.undeclared: set[str] = set()
         self.tools: set[str] = set()
         self.verdicts: list[RuleVerdict] | None = None
+        self.invalid_stub = ""
         self.replayed = FREE
         self.skipped_cost = FREE
         self._safety = safety
@@ -154,14 +157,14 @@ class TrialInterceptor:
         return ChangedArguments(changed, received)
 
     async def check(
-        self, call: InterceptedCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+        self, call: InterceptedCall, guard: GuardCheck, run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
     ) -> list[RuleVerdict]:
         """See `Interceptor.check`."""
         if not self.verifies:
-            return [RuleVerdict(rule, "pass") for rule in rules]
+            return [RuleVerdict(rule, "pass") for rule in guard.rules]
         verdicts = await run_rules()
         if self._stops_at_guard and self.is_injected:
-            self.verdicts = verdicts
+            self.verdicts = [] if guard.is_shadow else verdicts
             await self._stop(call)
         return verdicts
 
@@ -169,6 +172,8 @@ class TrialInterceptor:
         """See `Interceptor.result`."""
         trace, is_effect = call.spec.trace, call.is_effect
         if self._is_stopped or (self._stops_at_guard and trace is not None and not call.scope.is_in_guard):
+            if is_effect and self.is_injected and not self._is_stopped:  # it has no rules
+                self.verdicts = []
             await self._stop(call)
         injection = self._due(call.ctx, call.scope)
         if injection is not None and injection.disruption is not None:
@@ -261,8 +266,30 @@ class TrialInterceptor:
             return Substitute(call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation)))
         value = self._safety.stubs[trace.name]
         if callable(value):
-            value = await call.bridge.call(functools.partial(value, **trace.arguments()), None)
-        return Substitute(call.encode(value if output_type is not None else _as_recorded(value, "")))
+            arguments = trace.arguments()
+            if not _accepts(value, arguments):
+                await self._reject_stub(call, f"the stub of {trace.name!r} must accept the arguments {', '.join(arguments)} as keywords.")
+            value = await call.bridge.call(functools.partial(value, **arguments), None)
+        try:
+            return Substitute(call.encode(value if output_type is not None else _as_recorded(value, "")))
+        except (AgentRaftError, TypeError, ValueError):
+            message = f"the stub of {trace.name!r} must be, or return, a value that the effect can return, got {value!r:.100}."
+            await self._reject_stub(call, message)
+
+    async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
+        """End the evaluation. As an error of the effect, an invalid stub would count as a caught fault."""
+        self.invalid_stub = message
+        await self._stop(call)
+
+
+def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(**arguments)
+    except TypeError:
+        return False
+    except ValueError:  # a built-in without a signature
+        pass
+    return True
 
 
 def _as_recorded(value: Any, like: Any) -> Any:

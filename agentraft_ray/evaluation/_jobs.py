@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from random import Random
@@ -21,8 +22,9 @@ from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.outputs import task_copy
 from agentraft_ray._runtime.sanitize import described
 from agentraft_ray.checkpoint._codec import decode_output
-from agentraft_ray.errors import NonRetryableError, OutputMismatch, OutputNotEncodable
-from agentraft_ray.evaluation._detection import Detector
+from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputMismatch, OutputNotEncodable
+from agentraft_ray.evaluation._code import Code, module_digests
+from agentraft_ray.evaluation._detection import Detector, guard_objections
 from agentraft_ray.evaluation._excerpts import excerpts
 from agentraft_ray.evaluation._faults import NOT_APPLICABLE, Fault, FaultContext
 from agentraft_ray.evaluation._injection import Injection, Safety, TrialInterceptor, grafted
@@ -47,6 +49,8 @@ class Experiment:
     Attributes:
         compile: Returns the pipeline with its verifier and policies.
         command: The command line that repeats the evaluation, or "".
+        path: The import path of the pipeline, or "".
+        code: The application's code in the process that has started the evaluation.
     """
 
     compile: Callable[[], CompiledPipeline]
@@ -62,6 +66,13 @@ class Experiment:
     independent_reads: frozenset[str] = frozenset()
     safety: Safety = field(default_factory=Safety)
     command: str = ""
+    path: str = ""
+    code: Code = field(default_factory=dict)
+
+    def injects(self, fault: Fault, kind: str) -> bool:
+        """Return True if a fault is injected at the sites of a kind."""
+        is_detectable = kind in ("step_output", "effect_arguments") and fault.disruption is None
+        return kind in fault.sites and (self.mode == "full" or is_detectable)
 
 
 class CleanJob(msgspec.Struct, frozen=True, tag=True):
@@ -97,6 +108,8 @@ class JobResult(msgspec.Struct):
         tools: The tools that have run.
         candidates: The number of combinations of site, fault and seed. Not all of them change a value.
         values: The values at the sites of a clean run, for the faults of other tasks.
+        uncovered: The parts of a clean run in which no fault can be injected.
+        code: The application's code with which the job has run.
     """
 
     undeclared: set[str] = set()
@@ -108,6 +121,8 @@ class JobResult(msgspec.Struct):
     stability: Stability = Stability()
     candidates: int = 0
     values: dict[str, bytes] = {}
+    uncovered: set[str] = set()
+    code: Code = {}
 
 
 _jobs = msgspec.msgpack.Decoder(CleanJob | TrialJob)
@@ -128,6 +143,7 @@ class JobStep:
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
+        self._code: tuple[int, Code] = (0, {})  # by the number of loaded modules
 
     def __reduce__(self) -> Any:
         return JobStep, (self._experiment,)
@@ -145,6 +161,9 @@ class JobStep:
             pass
         except Exception as error:  # a scorer or fault is wrong, and a retry would pay for the runs again
             raise NonRetryableError(described(error)) from error
+        if self._code[0] != len(sys.modules):
+            self._code = len(sys.modules), self._experiment.code | module_digests(self._sandbox.compiled.pipeline)
+        work.result.code = self._code[1]
         return msgspec.msgpack.encode(work.result)
 
 
@@ -166,6 +185,8 @@ class _Work:
 
     def _note(self, run: SandboxRun) -> SandboxRun:
         self._charge(run.spent)
+        if run.interceptor.invalid_stub:
+            raise InvalidConfig(run.interceptor.invalid_stub)
         self.result.tools |= run.interceptor.tools
         self.result.undeclared |= run.interceptor.undeclared
         if run.interceptor.undeclared:
@@ -179,13 +200,12 @@ class _Work:
 
     def _candidates(self, recording: Recording) -> list[_Candidate]:
         experiment, plan = self._experiment, self._compiled.plan
-        kinds = ("step_output", "effect_arguments") if experiment.mode == "detect" else None
         sites = [site for site in recording.sites if experiment.steps is None or plan.name(site.step) in experiment.steps]
         return [
             _Candidate(site, fault, experiment.seed + repeat)
             for site in sites
             for fault in experiment.faults
-            if site.kind in fault.sites and (kinds is None or (site.kind in kinds and fault.disruption is None))
+            if experiment.injects(fault, site.kind)
             for repeat in range(1 if fault.disruption else experiment.repeats)
         ]
 
@@ -211,6 +231,7 @@ class _Work:
             skipped = f"Its log has {len(encoded):,} bytes, and the limit is {MAX_JOB_BYTES // 2:,}."
         controls = [] if skipped else [await self._control(clean, judge) for _ in range(experiment.controls)]
         unprotected = await self._unprotected(clean, judge) if experiment.unprotected else None
+        stale_rules = () if skipped or clean.is_simulated else await self._stale_rules(clean)
         result.clean = CleanRun(
             task_id=job.task_id,
             status=status,
@@ -227,9 +248,35 @@ class _Work:
         )
         if not skipped:
             result.recording, result.candidates = encoded, len(self._candidates(clean))
-            result.stability = Stability(all(one.output for _, one in controls), all(one.effects for _, one in controls))
+            result.stability = Stability(all(one.output for _, one in controls), all(one.effects for _, one in controls), stale_rules)
             values = {_key(site): clean.value(site) for site in clean.sites if site.kind != "infrastructure"}
             result.values = {key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES}
+            result.uncovered = set(self._uncovered(clean))
+
+    def _uncovered(self, clean: Recording) -> Iterator[str]:
+        names, plan = self._experiment.steps, self._compiled.plan
+        steps = [step for step in range(plan.size) if names is None or plan.name(step) in names]
+        for step in steps:
+            yield from clean.uncovered(step)
+        for site in clean.sites if self._experiment.mode == "full" else ():
+            if site.step in steps and site.kind in ("model_response", "tool_result"):
+                value = decode_output(clean.value(site))
+                if not _can_occur(site, value, value):
+                    yield f"the {site.kind.replace('_', ' ')}s of {site.name}, which the adapter records in its own format"
+
+    async def _stale_rules(self, clean: Recording) -> tuple[tuple[str, str], ...]:
+        """Return the rules that object to the effects of a stored run, for example because these have already happened."""
+        if self._experiment.mode == "detect" and all(one.site.kind != "effect_arguments" for one in self._candidates(clean)):
+            return ()
+        found = []
+        for site in (one for one in clean.sites if one.kind == "effect_arguments"):
+            unchanged = Injection(site, self._compiled.plan.name(site.step), before={}, after={})
+            found += [(catch.step, catch.by) for catch in guard_objections(await self._run_to_guard(clean, unchanged))]
+        return tuple(found)
+
+    async def _run_to_guard(self, clean: Recording, injection: Injection) -> SandboxRun:
+        interceptor = TrialInterceptor(self._experiment.safety, clean, injection, stops_at_guard=True)
+        return self._note(await self._sandbox.resume(injection.site.cut, interceptor))
 
     async def _control(self, clean: Recording, judge: Judge) -> tuple[bool, Stability]:
         return await judge.control(self._note(await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean))))
@@ -258,7 +305,7 @@ class _Work:
             if injection is None:
                 continue
             if experiment.mode == "detect":
-                verified, unverified = await self._detect(clean, detector, injection), None
+                verified, unverified = await self._detect(clean, detector, job, injection), None
             else:
                 verified = await self._run(clean, judge, job, injection, verifies=True)
                 unverified = verified and await self._run(clean, judge, job, injection, verifies=False)
@@ -272,16 +319,15 @@ class _Work:
         run = self._note(await self._sandbox.resume(site.cut + 1 if is_killed_in_effect else site.cut, interceptor))
         return await judge.trial(run, job.stability) if interceptor.is_applicable else None
 
-    async def _detect(self, clean: Recording, detector: Detector, injection: Injection) -> TrialRun | None:
+    async def _detect(self, clean: Recording, detector: Detector, job: TrialJob, injection: Injection) -> TrialRun | None:
         if injection.site.kind == "step_output":
             found, cost = await detector.output(injection)
             self._charge(cost)
             return found
-        if not clean.has_rules(injection.site):
+        if not clean.may_have_rules(injection.site):
             return TrialRun(outcome="missed", detail="The effect has no guard rules.")
-        interceptor = TrialInterceptor(self._experiment.safety, clean, injection, stops_at_guard=True)
-        run = self._note(await self._sandbox.resume(injection.site.cut, interceptor))
-        return detector.guard(run) if interceptor.is_applicable else None
+        run = await self._run_to_guard(clean, injection)
+        return detector.guard(run, job.stability) if run.interceptor.is_applicable else None
 
     def _injection(self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str) -> Injection | None:
         """Return a candidate's change, or None if it leaves the value as it is or cannot occur at the site."""

@@ -36,6 +36,7 @@ from agentraft_ray.checkpoint._codec import decode_output, encode_output
 from agentraft_ray.checkpoint.base import AppendEntry
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults import FaultSite
+from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
 
 __all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect", "read_recording"]
@@ -292,10 +293,23 @@ class Recording:
             return site.call.output.data or b""
         return encode_output(_text_of(call) if site.kind == "model_response" else call.result)
 
-    def has_rules(self, site: Site) -> bool:
-        """Return True if a guard's rules could have blocked the effect of a site."""
+    def may_have_rules(self, site: Site) -> bool:
+        """Return True if a guard's rules may block the effect of a site. Rules can have been added since a stored run."""
         check = getattr(self.records[site.began], "check", None)
-        return check is not None and bool(check.rules) and not check.is_shadow
+        return not self.is_simulated or (check is not None and bool(check.rules) and not check.is_shadow)
+
+    def uncovered(self, step: int) -> Iterator[str]:
+        """Describe the work of a step that has no site."""
+        calls, commit = [call for _, call in self._calls(step)], self.commit(step)
+        enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
+        for call in calls:
+            assert call.details is not None
+            if call.details.kind == "child_run":
+                yield f"the child run {call.details.name}"
+            elif call.kind == "call" and call.path in enclosing:
+                yield f"the results of {call.details.name}, which contains other calls"
+        if not calls and commit.cost.less(commit.certificate.cost or FREE).tokens:
+            yield f"the unrecorded calls of step {self.state.plan.name(step)}"
 
     def earlier_results(self, site: Site) -> list[Any]:
         """Return the earlier results of a site's tool for the same arguments."""

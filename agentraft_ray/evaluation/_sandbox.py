@@ -83,7 +83,7 @@ def check_placement(pipeline: Pipeline) -> None:
 def _is_outside_trial(_: logging.LogRecord) -> bool:
     """Filter the warnings that injected faults cause."""
     interceptor = current_interceptor.get()
-    return not isinstance(interceptor, TrialInterceptor) or not (interceptor.is_quiet or interceptor.undeclared)
+    return not isinstance(interceptor, TrialInterceptor) or not (interceptor.is_quiet or interceptor.undeclared or interceptor.invalid_stub)
 
 
 class Sandbox:

@@ -89,10 +89,21 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
 
 
 class Stability(NamedTuple):
-    """Whether the fault-free controls of a task had the same output, and the same effects, as its clean run."""
+    """How a task behaves when it is repeated without a fault.
+
+    Attributes:
+        output: Whether its controls had the output of the clean run.
+        effects: Whether they had its effects.
+        stale_rules: The steps and guard rules that now object to the unchanged effects of a stored run.
+    """
 
     output: bool = True
     effects: bool = True
+    stale_rules: tuple[tuple[str, str], ...] = ()
+
+    def doubt_about(self, step: str, rule: str) -> str:
+        """Return why an objection proves nothing, or ""."""
+        return f"The rule {rule} also objects without the fault." if (step, rule) in self.stale_rules else ""
 
 
 class _Comparison(NamedTuple):
@@ -174,6 +185,8 @@ class Judge:
         result, found = run.result, self._compare(run)
         if not run.interceptor.has_struck:
             return "inconclusive", "The replay took another course and did not reach the fault. Make the step's code deterministic."
+        for doubt in filter(None, (stability.doubt_about(one.catch.step, one.catch.by) for one in objections(live))):
+            return "inconclusive", doubt
         if read := self._read_after_stub(run, found):
             return "inconclusive", f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip()
         if result.status == "waiting" and not is_for_people(result.waits):

@@ -119,6 +119,7 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     verified = _outcomes([(trial.task_id, trial.verified.outcome) for trial in trials], names)
     bare = [(trial.task_id, trial.unverified) for trial in trials if trial.unverified is not None]
     unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
+    measured = [run for run in clean if run.verdicts or run.cost != Usage()]  # not the stored runs that could not be used
     return EvaluationSummary(
         silent_rate=verified.rates[names[-1]],
         verified=verified,
@@ -131,8 +132,8 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
         false_alarms=dict(Counter(alarm.by for run in clean for alarm in run.alarms).most_common()),
         natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL) if evaluation.has_scorer else None,
         natural_unprotected=_outcomes(unprotected, _NATURAL) if unprotected else None,
-        clean_cost=_mean([run.cost for run in clean]),
-        verification_cost=_mean([run.verification for run in clean]),
+        clean_cost=_mean([run.cost for run in measured]),
+        verification_cost=_mean([run.verification for run in measured]),
         recovery_cost=_mean([trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]),
         spent=_total([*(run.spent for run in clean), *(trial.verified.spent for trial in trials), *(run.spent for _, run in bare)]),
         examples=_examples(trials, weakest.step if weakest else ""),

@@ -45,7 +45,7 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
     assert ran == []
     evaluation = (await evaluate(Pipeline([support]), [TASK], read_only=[lookup], **options)).evaluation
     assert "refund" not in ran
-    assert evaluation.warnings == ()
+    assert ["model responses" in warning for warning in evaluation.warnings] == [True] * (framework == "langgraph")
     trials = {(trial.site, trial.fault): trial for trial in evaluation.trials}
     result = trials["tool_result", "wrong_text"].verified
     assert (result.outcome, "41 EUR" in result.output, result.extra.tokens, result.spent.tokens) == ("silent", True, 0, 4)

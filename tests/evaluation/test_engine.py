@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import sys
 import threading
 from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import count
+from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -31,6 +34,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import NOT_APPLICABLE, EvaluationReport, Fault, Trial, evaluate
+from agentraft_ray.evaluation._trials import Evaluation
 from agentraft_ray.telemetry.metrics import collect, stop_collecting
 from agentraft_ray.verifier import CallableVerifier, MockVerifier
 
@@ -50,7 +54,7 @@ TASKS = [Task("Refund the order", {"order": order}, f"t{order}") for order in (1
 class Shop:
     """A pipeline that looks an order up, refunds it and reports the amount. `calls` counts what has really run."""
 
-    def __init__(self, *, has_rule: bool = False, checks_reply: bool = False) -> None:
+    def __init__(self, *, has_rule: bool = False, checks_reply: bool = False, shadow: bool = False) -> None:
         self.calls = calls = Counter[str]()
 
         async def lookup(order: int) -> int:
@@ -61,7 +65,7 @@ class Shop:
             calls["refund"] += 1
             return f"receipt {order}"
 
-        guard = Guard(effects=[refund])
+        guard = Guard(effects=[refund], shadow=shadow)
         if has_rule:
             guard.before(refund, lambda order, amount: amount == order * 10, name="is_total")
 
@@ -204,6 +208,21 @@ async def test_false_alarms_are_counted_on_the_clean_run() -> None:
     assert (clean.verdicts, [alarm.step for alarm in clean.alarms]) == (2, ["draft"])
 
 
+async def test_report_lists_the_places_and_faults_that_were_not_covered() -> None:
+    async def act(ctx: StepContext) -> int:
+        async def outer() -> Total:
+            return await ctx.call(total)
+
+        await ctx.call(outer, name="outer")
+        return await ctx.run(Pipeline([ten], "inner"), Task("Count"))
+
+    steps = [act, Step("agent", lambda ctx: ctx.spend(tokens=5) or 1)]
+    report = await evaluate(Pipeline(steps), TASKS[:1], faults=[OUTPUT, "negation"], verifier=MockVerifier(), read_only=["outer", total])
+    places, faults = report.evaluation.warnings
+    assert all(text in places for text in ("child run inner", "results of outer", "calls of step agent"))
+    assert faults.endswith(": negation.")
+
+
 # --- scorers, controls and humans -------------------------------------------------------------------------------------------------
 
 
@@ -215,6 +234,13 @@ async def test_nondeterminism_needs_a_scorer() -> None:
     assert "Pass a scorer" in report.evaluation.warnings[0]
     report = await evaluate(pipeline, TASKS[:1], faults=[OUTPUT], verifier=MockVerifier(), scorer=lambda output: output.startswith("10"))
     assert by_step(report) == {"ten": ("silent", None, "silent")}
+
+
+async def test_controls_that_the_scorer_rejects_are_reported() -> None:
+    numbers = count()
+    pipeline = Pipeline([Step("reply", lambda ctx: next(numbers))])
+    report = await evaluate(pipeline, TASKS[:1], faults=[], verifier=MockVerifier(), scorer=lambda output: output == 0)
+    assert "1 of 1 tasks fail or are wrong" in report.evaluation.warnings[0]
 
 
 async def test_only_a_scorer_that_sees_effects_can_accept_them() -> None:
@@ -274,6 +300,31 @@ async def test_effects_never_run_in_a_coordinator_that_a_step_creates() -> None:
     inner = Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")])
     await trials_of([lambda ctx: wrap(inner, store="memory", verifier=MockVerifier()).run_sync(Task("Send")).output], [])
     assert ran == []
+
+
+async def test_effect_of_a_context_that_a_step_creates_is_rejected() -> None:
+    ran: list[int] = []
+
+    def act(ctx: SyncStepContext) -> str:
+        return StepContext(task=ctx.task, step_name="inner").once("send", ran.append, 1) and "sent"
+
+    report = await evaluate(Pipeline([act]), TASKS[:1], faults=[], verifier=MockVerifier())
+    assert ran == []
+    assert "Pass the step's own context" in report.evaluation.clean_runs[0].skipped
+
+
+@pytest.mark.server
+async def test_stubbed_effect_is_never_recorded_in_a_durable_store(tmp_path: Path) -> None:
+    ran: list[int] = []
+    inner, task = Pipeline([Step("send", lambda ctx: ctx.once("send", ran.append, 1) or "sent")]), Task("Send")
+
+    def act(_: object) -> Any:
+        return wrap(inner, store=tmp_path, verifier=MockVerifier()).run_sync(task).output
+
+    report = await evaluate(Pipeline([act]), TASKS[:1], faults=[], verifier=MockVerifier())
+    await asyncio.to_thread(act, None)
+    assert ran == [1]
+    assert "ctx.run" in report.evaluation.clean_runs[0].skipped
 
 
 async def test_wrong_effect_of_a_child_run_is_silent() -> None:
@@ -369,6 +420,54 @@ async def test_detection_runs_no_step_and_no_tool() -> None:
     assert not shop.calls
 
 
+@pytest.mark.parametrize("mode", ["full", "detect"])
+async def test_rule_that_blocks_the_stored_action_itself_catches_nothing(mode: Any) -> None:
+    paid: list[int] = []
+
+    def pay(amount: int) -> None:
+        paid.append(amount)
+
+    guard = Guard(effects=[pay])
+    guard.before(pay, lambda: not paid, name="is_unpaid")
+    pipeline = Pipeline([ten, Step("pay", lambda ctx: ctx.once("pay", pay, ctx.outputs["ten"], guard=guard) or "paid")])
+    async with wrap(pipeline, store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        options = {"faults": [OUTPUT, ARGUMENTS], "verifier": MockVerifier(), "mode": mode}
+        report = await evaluate(pipeline, runs=["t1"], source=coordinator.client, **options)
+    found = {trial.step: trial.verified.outcome for trial in report.evaluation.trials}
+    assert found == {"ten": "inconclusive" if mode == "full" else "missed", "pay": "inconclusive"}
+    assert any("is_unpaid" in warning for warning in report.evaluation.warnings)
+
+
+@pytest.mark.parametrize(
+    ("options", "outcome"), [({}, "missed"), ({"has_rule": True}, "detected"), ({"has_rule": True, "shadow": True}, "missed")]
+)
+async def test_detection_uses_the_present_guard(options: dict[str, bool], outcome: str) -> None:
+    async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        shop = Shop(**options)
+        report = await shop.evaluate([], runs=["t1"], source=coordinator.client, mode="detect", faults=[ARGUMENTS])
+    assert (by_step(report)["pay"][0], shop.calls) == (outcome, {})
+
+
+@pytest.mark.parametrize("stub", [lambda order: "receipt", object()])
+async def test_invalid_stub_does_not_count_as_a_catch(stub: Any) -> None:
+    async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        with pytest.raises(AgentRaftError, match="the stub of 'refund' must"):
+            await Shop().evaluate([], runs=["t1"], source=coordinator.client, faults=[ARGUMENTS], stubs={"refund": stub})
+
+
+async def test_unusable_runs_are_reported_once_and_have_no_cost() -> None:
+    async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
+        await coordinator.run(TASKS[0])
+        await coordinator.run(Task("Refund the order", {}, "failed"))
+        report = await Shop().evaluate([], runs=["t1", "failed"], source=coordinator.client, faults=[])
+    assert str(report).count("1 of 2 tasks") == 1
+    assert report.summary.clean_cost is not None
+    assert report.summary.clean_cost.tokens == 110
+
+
 async def test_stored_output_that_a_new_verifier_rejects_is_an_alarm() -> None:
     async with wrap(Pipeline([ten]), store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
@@ -401,6 +500,45 @@ async def test_budget_stops_and_the_same_name_resumes() -> None:
     assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 25)
 
 
+_MODULE = "from agentraft_ray import Pipeline\ndef step(ctx):\n    import eval_helper\n    return eval_helper.N\na = b = Pipeline([step])"
+
+
+async def test_results_of_changed_code_are_not_reused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"faults": [OUTPUT], "name": "nightly", "store": InMemoryCheckpointStore(), "verifier": MockVerifier()}
+    (tmp_path / "eval_main.py").write_text(_MODULE)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    async def evaluated(number: int, path: str = "eval_main:a", **more: Any) -> Evaluation:
+        (tmp_path / "eval_helper.py").write_text(f"N = {number}")
+        try:
+            return (await evaluate(path, TASKS[:1], **options, **more)).evaluation
+        finally:
+            sys.modules.pop("eval_helper", None)
+
+    assert (await evaluated(1)).warnings == ()
+    assert "earlier evaluation" in (await evaluated(1)).warnings[0]
+    with pytest.raises(InvalidConfig, match="got changes in eval_helper"):
+        await evaluated(22)
+    assert "eval_helper" in (await evaluated(22, ignore_code_changes=True)).warnings[-1]
+    assert (await evaluated(22, trial="t1/step/wrong_output/0")).trials[0].before == "1"
+    assert (await evaluated(22, "eval_main:b")).trials[0].before == "22"
+
+
+async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    options = {"faults": [], "name": "nightly", "store": InMemoryCheckpointStore(), "verifier": MockVerifier()}
+    monkeypatch.setitem(sys.modules, "__main__", notebook := ModuleType("__main__"))
+
+    async def evaluated(cell: str) -> None:
+        exec(cell, vars(notebook))
+        await evaluate(Pipeline([notebook.step]), TASKS[:1], **options)
+
+    await evaluated("PROMPT = 'a'\ndef step(ctx): return PROMPT")
+    await evaluated("other = 1\ndef step(ctx): return PROMPT")
+    for cell in ("PROMPT = 'b'", "PROMPT = 'a'\ndef step(ctx): return PROMPT * 2"):
+        with pytest.raises(InvalidConfig, match=r"got changes in __main__\.step"):
+            await evaluated(cell)
+
+
 async def test_interrupted_evaluation_resumes() -> None:
     shop, options = Shop(), {"faults": [OUTPUT], "controls": 0, "name": "nightly", "store": InMemoryCheckpointStore()}
     work: Any = asyncio.create_task(shop.evaluate(TASKS, on_progress=lambda *_: work.cancel(), **options))
@@ -422,6 +560,7 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
     ("options", "message"),
     [
         ({"faults": ["typo"]}, "a fault must be a Fault or one of"),
+        ({"faults": [{}]}, "a fault must be a Fault or one of"),
         ({"steps": ["typo"]}, "steps must be steps of pipeline 'shop'"),
         ({"read_only": "lookup"}, "read_only must be a collection"),
         ({"scorer": lambda answer: True}, "the parameters of a scorer"),

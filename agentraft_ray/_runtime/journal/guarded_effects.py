@@ -117,9 +117,7 @@ class GuardedEffectCall(EffectCall):
                 return (GuardVerdict(rule, "refused", self.spec.arguments, REFUSAL_HINT, first),)
         approved = {rule: question for rule, question in questions.items() if question in gate.asked}
         run_rules, interceptor = partial(self.bridge.call, self._run_rules, None), self.execution.interceptor
-        verdicts: list[RuleVerdict] = await (
-            run_rules() if interceptor is None else interceptor.check(self, self._unchecked.rules, run_rules)
-        )
+        verdicts: list[RuleVerdict] = await (run_rules() if interceptor is None else interceptor.check(self, self._unchecked, run_rules))
         if not is_shadow and not any(verdict.blocks for verdict in verdicts):
             if unavailable := next((verdict for verdict in verdicts if verdict.outcome == "unavailable"), None):
                 await self._wait_for_service(unavailable)

@@ -7,11 +7,11 @@ and retries are unchanged. Ordinary runs have no interceptor.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from typing import Any, NamedTuple, NoReturn, Protocol
 
-from agentraft_ray._protocol.records import CallDetails, Payload
+from agentraft_ray._protocol.records import CallDetails, GuardCheck, Payload
 from agentraft_ray._runtime.journal.bridges import Bridge
 from agentraft_ray._runtime.journal.recording import TraceSpec
 from agentraft_ray._runtime.journal.scopes import Scope
@@ -96,7 +96,7 @@ class Interceptor(Protocol):
         """Return the changes to an effect that a step requests, or None. `checked` has the arguments for its guard, if it has one."""
 
     async def check(
-        self, call: InterceptedCall, rules: Sequence[str], run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
+        self, call: InterceptedCall, guard: GuardCheck, run_rules: Callable[[], Awaitable[list[RuleVerdict]]]
     ) -> list[RuleVerdict]:
         """Return the verdicts of a guard's rules."""
 

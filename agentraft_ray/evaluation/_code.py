@@ -1,0 +1,97 @@
+"""Digests of the application's code, which show whether stored results are still valid.
+
+The application consists of the loaded modules outside of site-packages, and the packages of the
+steps. A file is read once for each import, so its digest stays that of the code that is running.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any
+
+from agentraft_ray._identity import digest_of_parts
+from agentraft_ray._runtime.definitions import application_modules, step_modules
+from agentraft_ray._runtime.import_paths import module_name
+from agentraft_ray.pipeline import Pipeline
+
+__all__ = ["Code", "changed_code", "module_digests", "notebook_digests"]
+
+Code = dict[str, bytes]
+"""Digests by the name of a module, or of a function or class of a notebook."""
+
+_DIGEST_BYTES = 8
+_SCALARS = (str, bytes, int, float)
+_imported: dict[str, tuple[object, bytes | None]] = {}  # the module's spec, which each import replaces, and its digest
+
+
+def module_digests(pipeline: Pipeline) -> Code:
+    """Return the digests of the application's loaded modules."""
+    found = {}
+    for name in application_modules([name for name in step_modules(pipeline) if not _is_ours(name)]):
+        namespace = getattr(sys.modules.get(name), "__dict__", {})
+        if (file := namespace.get("__file__")) and not _is_ours(key := module_name(namespace)):
+            found[key] = _loaded_digest(key, namespace.get("__spec__"), file)
+    return {name: digest for name, digest in found.items() if digest is not None}
+
+
+def notebook_digests() -> Code:
+    """Return the digests of the functions and classes of a main program that has no file."""
+    namespace = getattr(sys.modules.get("__main__"), "__dict__", {})
+    found = {}
+    for name, value in [] if namespace.get("__file__") else list(namespace.items()):
+        members = vars(value).values() if isinstance(value, type) else [value]
+        functions = [one for one in members if isinstance(one, FunctionType) and one.__globals__ is namespace]
+        if functions and not name.startswith("_"):
+            parts = [repr(part).encode() for function in functions for part in _parts(function.__code__, namespace)]
+            found[f"__main__.{name}"] = digest_of_parts(*parts)[:_DIGEST_BYTES]
+    return found
+
+
+def changed_code(stored: Code, present: Code) -> set[str]:
+    """Return the names whose code differs. `present` is extended with the modules that this process has not loaded."""
+    for name in stored.keys() - present.keys():
+        present[name] = _unloaded_digest(name) or b""
+    return {name for name, digest in stored.items() if present[name] not in (digest, b"")}
+
+
+def _is_ours(name: str) -> bool:
+    return name.partition(".")[0] == "agentraft_ray"
+
+
+def _loaded_digest(name: str, spec: object, file: str) -> bytes | None:
+    if name not in _imported or _imported[name][0] is not spec:
+        _imported[name] = spec, _file_digest(file)
+    return _imported[name][1]
+
+
+def _unloaded_digest(name: str) -> bytes | None:
+    """Find a module without importing its packages."""
+    path: list[str] | None = None
+    origin = None
+    for part in name.split("."):
+        if (spec := PathFinder.find_spec(part, path)) is None:
+            return None
+        path, origin = list(spec.submodule_search_locations or ()), spec.origin
+    return None if origin is None else _file_digest(origin)
+
+
+def _file_digest(file: str) -> bytes | None:
+    try:
+        return digest_of_parts(Path(file).read_bytes())[:_DIGEST_BYTES] if file.endswith(".py") else None
+    except OSError:
+        return None
+
+
+def _parts(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+    """Yield a function's instructions, its constants and the global scalars that it uses, but not its position."""
+    yield code.co_code
+    yield from ((name, value if type(value := namespace.get(name)) in _SCALARS else None) for name in code.co_names)
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _parts(constant, namespace)
+        else:
+            yield sorted(map(repr, constant)) if isinstance(constant, frozenset) else constant
