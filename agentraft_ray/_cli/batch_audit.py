@@ -38,7 +38,7 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 )
 @click.option("--cases", type=click.Path(dir_okay=False, path_type=Path), help="Add the labels to a file of cases, for calibration.")
 @click.option("--redraw", is_flag=True, help="Draw the sample again, to include rows that have run since.")
-@click.option("--seed", type=click.IntRange(0), default=0, show_default=True, help="The seed of a new sample.")
+@click.option("--seed", type=click.IntRange(0), help="The seed of a new sample (default: that of the last one, or 0).")
 @json_option
 @store_options
 def audit_command(
@@ -47,7 +47,7 @@ def audit_command(
     labels: tuple[tuple[str, Judgment], ...],
     cases: Path | None,
     redraw: bool,
-    seed: int,
+    seed: int | None,
     printer: Printer,
     place: ClusterSettings,
 ) -> int:

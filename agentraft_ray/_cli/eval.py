@@ -8,6 +8,7 @@ import json
 import os
 import shlex
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -112,13 +113,23 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
         experiment = _experiment(compile_pipeline, options, work.pipeline, _command(name))
         with _deployment(place, options["cluster"]) as deploy:
             evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
-    return _report(printer, EvaluationReport(evaluation, earlier), options)
+    try:
+        report = EvaluationReport(evaluation, earlier)
+    except InvalidConfig:  # the comparison is impossible, but the results have been paid for
+        _report(printer, EvaluationReport(evaluation), options)
+        raise
+    return _report(printer, report, options)
 
 
 def _check_reports(paths: Sequence[Path]) -> None:
     for path in paths:
         if path.suffix.lower() not in (".json", ".html") or not path.parent.is_dir():
             raise click.UsageError(f"--report must be a .json or .html file in an existing directory, got {path}.")
+        try:
+            with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
+                pass
+        except OSError as error:
+            raise click.UsageError(f"--report must be writable, got {path}: {error.strerror}.") from None
 
 
 def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPipeline:
@@ -255,6 +266,8 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
         echo(as_json(msgspec.json.decode(report.to_json())))
     elif options["trial"] and report.evaluation.trials:
         echo(as_json(msgspec.to_builtins(report.evaluation.trials[0]), indent=2))
+        for warning in report.evaluation.warnings:
+            printer.note(warning)
     else:
         printer.line(str(report))
     if options["max_silent_rate"] is not None and (reason := report.violation(options["max_silent_rate"])):
@@ -265,8 +278,12 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
 
 def _tasks_of(file: Path) -> list[Task]:
     """Return the tasks in a file. The default id is derived from the file's name, the line number and the task."""
+    try:
+        text = file.read_text(encoding="utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise click.UsageError(f"{file} must be UTF-8 text: {error}.") from None
     tasks = []
-    for number, line in enumerate(file.read_text().split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         if not line.strip():
             continue
         try:
@@ -277,7 +294,8 @@ def _tasks_of(file: Path) -> list[Task]:
             raise click.UsageError(f'{file}, line {number}: a task is {{"goal": ..., "inputs": {{...}}, "id": ...}}: {error!r}') from None
         if unknown or not isinstance(goal, str) or not isinstance(inputs, dict):
             raise click.UsageError(f"{file}, line {number}: a task has a goal (text), inputs (an object) and an id, nothing else")
-        tasks.append(Task(goal, inputs, str(words.get("id") or f"{_stem(file)}-{number}-{_digest(goal, inputs)}")))
+        given = words.get("id")
+        tasks.append(Task(goal, inputs, f"{_stem(file)}-{number}-{_digest(goal, inputs)}" if given in (None, "") else str(given)))
     if not tasks:
         raise click.UsageError(f"{file} holds no task")
     return tasks

@@ -45,6 +45,7 @@ class AuditItem:
 class _Sample(msgspec.Struct, frozen=True):
     strata: tuple[Stratum, ...]
     batch_version: tuple[int, int]
+    seed: int = 0
 
 
 def _version_of(head: Head) -> tuple[int, int]:
@@ -71,19 +72,21 @@ class BatchAudit:
         await self._table.head()
         return _SAMPLE in (await self._table.read([_SAMPLE]))[1]
 
-    async def draw(self, *, seed: int = 0, again: bool = False) -> None:
+    async def draw(self, *, seed: int | None = None, again: bool = False) -> None:
         """Draw a sample of the rows that have succeeded, unless there is one.
 
         Args:
-            seed: The seed of the sample.
+            seed: The seed of the sample. Defaults to that of the existing sample, or to 0.
             again: Whether to replace an existing sample, as after more rows have run. Earlier labels count again as soon as the new
                 sample reaches their outputs, which is immediately for most of them if the seed is the same.
 
         Raises:
             InvalidConfig: No row has succeeded.
         """
-        if not again and await self.is_drawn():
+        if (is_drawn := await self.is_drawn()) and not again:
             return
+        if seed is None:
+            seed = (await self._read())[0].seed if is_drawn else 0
         await self._client.batch(self._table.name).status()  # copies later decisions from the logs to the rows
         version, sampler = _version_of(await self._table.head()), Sampler(seed)
         async for entries in self._table.scan(["succeeded"]):
@@ -93,7 +96,7 @@ class BatchAudit:
 
         async def store(transaction: Transaction) -> None:
             if again or not await self.is_drawn():
-                transaction.writes[_SAMPLE] = msgspec.msgpack.encode(_Sample(strata, version))
+                transaction.writes[_SAMPLE] = msgspec.msgpack.encode(_Sample(strata, version, seed))
 
         await self._table.transact(store)
 

@@ -25,4 +25,8 @@ def test_labels_are_kept_between_commands(agentraft: Agentraft, project: Path, m
     for _ in range(2):
         assert "25.0 % (25.0 to 25.0)" in agentraft("batch", "audit", "audited", *labels, "--cases", "audited.jsonl").out
     assert sorted(case.is_right for case in read_cases(project / "audited.jsonl")) == [False, True, True, True]
+    (project / "judging.py").write_text("from agentraft_ray.verifier import CallableVerifier\nverifier = CallableVerifier(lambda _: True)")
+    report = agentraft("verifier", "calibrate", "audited.jsonl", "--verifier", "judging:verifier").out
+    assert "0/3" in report
+    assert "0/1" in report
     assert "no batch" in agentraft("batch", "audit", "unknown", code=None).err

@@ -14,7 +14,7 @@ from tests.cli.conftest import Said
 
 MODULE = """
 from pathlib import Path
-from agentraft_ray import Pipeline
+from agentraft_ray import Pipeline, Step
 from agentraft_ray.evaluation import Fault
 
 def lookup(order):
@@ -30,6 +30,7 @@ def reply(ctx):
     return text
 
 pipeline = Pipeline([reply], name="evaluated")
+asking = Pipeline([Step("ask", lambda ctx: ctx.ask("Which?"))], name="asking")
 faults = [Fault("empty", lambda value, context: ""), Fault("mixed", lambda value, context: context.others[0])]
 """
 
@@ -69,3 +70,24 @@ def test_trial_of_a_stored_run_is_reproduced(agentraft: Callable[..., Said], tas
     again = agentraft(*shlex.split(wanted["reproduce"])[1:]).document
     assert (again["id"], again["after"], again["verified"]["outcome"]) == (wanted["id"], wanted["after"], "silent")
     assert Path("refunds.txt").read_text() == refunds
+
+
+def test_invalid_files_are_rejected_before_anything_runs(agentraft: Callable[..., Said], tasks: str) -> None:
+    command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
+    Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
+    assert "UTF-8" in agentraft(*command, "latin.jsonl", code=2).err
+    assert "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
+
+
+def test_results_survive_an_impossible_comparison(agentraft: Callable[..., Said], tasks: str) -> None:
+    Path(tasks).write_text('{"goal": "Refund", "inputs": {"order": 1}, "id": 0}', encoding="utf-8-sig")
+    command = ("eval", "evaluated:pipeline", "--fault", "truncation", "--fault", "refusal", "--detect", "--yes", "--tasks", tasks)
+    agentraft(*command, "--report", "first.json")
+    assert "in common" in agentraft(*command, "--seed", 1, "--compare", "first.json", "--report", "second.json", code=2).err
+    assert json.loads(Path("second.json").read_text())["evaluation"]["clean_runs"][0]["task_id"] == "0"
+
+
+def test_other_answer_is_not_served_from_stored_results(agentraft: Callable[..., Said], tasks: str) -> None:
+    command = ("eval", "evaluated:asking", "--tasks", tasks, "--fault", "evaluated:faults", "--yes", "--name", "asked", "--json")
+    for answer in ("first", "second"):
+        assert agentraft(*command, "--detect", "--answer", answer).document["evaluation"]["trials"][0]["before"] == answer

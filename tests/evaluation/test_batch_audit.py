@@ -36,6 +36,15 @@ async def coordinator() -> AsyncIterator[Coordinator]:
         yield found
 
 
+async def test_redraw_keeps_the_seed_so_that_labels_still_count(coordinator: Coordinator) -> None:
+    audit = BatchAudit(coordinator.client, "tickets")
+    await audit.draw(seed=5)
+    for item in await audit.unlabelled(8):
+        await audit.label(item.run_id, "right")
+    await audit.draw(again=True)
+    assert (await audit.estimate()).labels == 8
+
+
 async def test_labels_are_stored_and_feed_calibration(coordinator: Coordinator) -> None:
     audit = BatchAudit(coordinator.client, "tickets")
     await audit.draw()
