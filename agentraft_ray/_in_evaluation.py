@@ -2,17 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from agentraft_ray.errors import NonRetryableError
 
-__all__ = ["in_evaluation", "reject_in_evaluation"]
+__all__ = ["evaluation_process", "in_evaluation", "reject_in_evaluation", "reject_real_effect"]
 
 in_evaluation: ContextVar[bool] = ContextVar("agentraft_in_evaluation", default=False)
 """Whether the calling code belongs to a step that is being evaluated."""
 
+_is_evaluation_process = False
 
-def reject_in_evaluation(action: str, fix: str = "Start other pipelines with ctx.run.") -> None:
+
+@contextmanager
+def evaluation_process() -> Iterator[None]:
+    """Declare that this process runs nothing but an evaluation. This also covers threads that lack a step's context."""
+    global _is_evaluation_process  # noqa: PLW0603
+    _is_evaluation_process = True
+    try:
+        yield
+    finally:
+        _is_evaluation_process = False
+
+
+def reject_real_effect(name: str) -> None:
+    """Raise NonRetryableError if an effect that no evaluation intercepts is requested during one."""
+    if _is_evaluation_process or in_evaluation.get():
+        raise NonRetryableError(
+            f"the effect {name!r} must not run during an evaluation. Pass the step's own context, and start other pipelines with ctx.run."
+        )
+
+
+def reject_in_evaluation(action: str) -> None:
     """Raise NonRetryableError if the calling code belongs to an evaluated step."""
     if in_evaluation.get():
-        raise NonRetryableError(f"an evaluated step must not {action}. {fix}")
+        raise NonRetryableError(f"an evaluated step must not {action}. Start other pipelines with ctx.run.")

@@ -17,7 +17,7 @@ from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any, Literal, Never, Protocol, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from agentraft_ray._identity import idempotency_key
-from agentraft_ray._in_evaluation import reject_in_evaluation
+from agentraft_ray._in_evaluation import reject_real_effect
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnUndecided, Price
 from agentraft_ray.taxonomy import FREE, Cost
@@ -438,7 +438,7 @@ class StepContext(_BaseContext):
         """
         _reject_keywords("once", unknown)
         if self.host is None:
-            reject_in_evaluation("perform an effect through a context that it has created", "Pass the step's own context.")
+            reject_real_effect(name)
             keywords = {**(kwargs or {}), **({"idempotency_key": self.idempotency_key} if keyed else {})}
             if guard is not None:
                 return _by_hand(guard.run_unrecorded, (name, fn, args, keywords, self.task))

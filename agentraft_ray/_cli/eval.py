@@ -21,6 +21,7 @@ import click
 from agentraft_ray._cli.options import RunOptions, client_of, json_option, pair, store_options
 from agentraft_ray._cli.output import FAILED, OK, STOPPED, Printer, as_json, echo, only_results_on_stdout
 from agentraft_ray._cli.run import work_of
+from agentraft_ray._in_evaluation import evaluation_process
 from agentraft_ray._runtime.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
@@ -96,7 +97,7 @@ def eval_command(printer: Printer, place: ClusterSettings, **options: Any) -> in
     name, retries = options["name"] or new_name(), {} if options["max_retries"] is None else {"max_retries": options["max_retries"]}
     work = work_of(options["pipeline"], options["verifier"], RunOptions(retries), place, None)
     compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
-    with only_results_on_stdout():
+    with only_results_on_stdout(), evaluation_process():
         recent = asyncio.run(_recent(place, compile_pipeline().pipeline.name, options["recent"])) if options["recent"] else []
         runs = sorted({*options["run_ids"], *recent})
         campaign = Campaign(

@@ -176,8 +176,9 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         if (error := self._run.check_unguarded(call.tool_name)) is not None:
             await self._run.fail(error)
         if self._is_in_own_call:  # a tool that calls other tools through the tool manager is one call
-            if self._run.is_guarded(call.tool_name):
-                message = f"The guarded tool {call.tool_name!r} must be called by the model, not by another tool."
+            if call.tool_name in self._run.effects:
+                kind = "guarded tool" if self._run.is_guarded(call.tool_name) else "effect"
+                message = f"The {kind} {call.tool_name!r} must be called by the model, not by another tool."
                 await self._run.fail(NonRetryableError(message))
             return await handler(args)
 

@@ -41,7 +41,7 @@ def mcp_tool(
     async def run(ctx: StepContext) -> Any:
         return await call_tool(server, tool, arguments(ctx), timeout_s)
 
-    return step_function(run, f"the MCP tool {tool!r}")
+    return step_function(run, f"the MCP tool {tool!r}", undeclared_tools=[f"mcp:{tool}"])
 
 
 async def call_tool(server: Any, tool: str, arguments: dict[str, Any], timeout_s: float = _TIMEOUT_S) -> Any:

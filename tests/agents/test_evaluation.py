@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, MockVerifier, Pipeline, Step, StepContext
+from agentraft_ray import Guard, MockVerifier, Pipeline, Step, StepContext, agents
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Fault, evaluate
-from tests.agents.test_guarded_tools import TASK, Model, each_framework, step_for
+from tests.agents.test_guarded_tools import TASK, Model, each_framework, pydantic_model, step_for
 
 FAULTS = [
     Fault("wrong_text", lambda text, _: text.replace("40", "41"), sites=("tool_result", "model_response")),
@@ -56,3 +56,46 @@ async def test_faults_reach_the_agent_and_effects_do_not_run(framework: str) -> 
     assert error.outcome == ("silent" if framework in ("openai_agents", "strands") else "recovered")
     if framework != "langgraph":  # its record of a response is opaque
         assert "41 EUR" in trials["model_response", "wrong_text"].verified.output
+
+
+@each_framework
+@pytest.mark.parametrize("options", [{"delegates": True}, {"approve": True}], ids=["sub-agent", "approval"])
+async def test_effects_of_sub_agents_and_approved_tools_do_not_run(framework: str, options: dict[str, Any]) -> None:
+    ran: list[int] = []
+
+    async def refund(amount: int) -> str:
+        """Refund an amount."""
+        ran.append(amount)
+        return "paid"
+
+    turn, delegates = [("refund", {"amount": 40})], "delegates" in options
+    model = Model([("delegate", {"input": "delegated"})], inner=(turn,)) if delegates else Model(turn)
+    step = Step("support", step_for(framework, model, [refund], Guard(effects=[refund]) if delegates else None, **options))
+    report = await evaluate(Pipeline([step]), [TASK], faults=FAULTS[1:2], verifier=MockVerifier(), confirm=True, answer=lambda _: "yes")
+    assert (ran, [trial.call for trial in report.evaluation.trials]) == ([], ["refund"])
+
+
+async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> None:
+    from pydantic_ai import Agent, RunContext
+    from pydantic_ai.messages import ToolCallPart
+
+    ran: list[str] = []
+
+    async def relay(ctx: Any) -> Any:
+        return await ctx.tool_manager.handle_call(ToolCallPart("refund"))
+
+    async def refund() -> None:
+        ran.append("refund")
+
+    agent = Agent(pydantic_model(Model([("relay", {})])), tools=[refund])
+    relay.__annotations__["ctx"] = RunContext[None]
+    agent.tool(relay)
+    step = Step("support", agents.pydantic_ai(agent, effects=["refund"]))
+    report = await evaluate(Pipeline([step]), [TASK], faults=[], verifier=MockVerifier(), confirm=True)
+    assert ran == []
+    assert "must be called by the model" in report.evaluation.clean_runs[0].skipped
+
+
+async def test_mcp_step_needs_confirmation() -> None:
+    with pytest.raises(InvalidConfig, match="got mcp:send"):
+        await evaluate(Pipeline([Step("send", agents.mcp_tool("http://127.0.0.1:1/mcp", "send"))]), [TASK], verifier=MockVerifier())

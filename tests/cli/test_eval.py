@@ -13,8 +13,10 @@ import pytest
 from tests.cli.conftest import Said
 
 MODULE = """
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from agentraft_ray import Pipeline, Step
+from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray.evaluation import Fault
 
 def lookup(order):
@@ -29,7 +31,12 @@ def reply(ctx):
     ctx.once("refund", refund, text)
     return text
 
+def in_thread(ctx):
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(lambda: asyncio.run(wrap(pipeline, store="memory").run_or_raise(ctx.task))).result()
+
 pipeline = Pipeline([reply], name="evaluated")
+threaded = Pipeline([in_thread])
 asking = Pipeline([Step("ask", lambda ctx: ctx.ask("Which?"))], name="asking")
 faults = [Fault("empty", lambda value, context: ""), Fault("mixed", lambda value, context: context.others[0])]
 """
@@ -91,3 +98,9 @@ def test_other_answer_is_not_served_from_stored_results(agentraft: Callable[...,
     command = ("eval", "evaluated:asking", "--tasks", tasks, "--fault", "evaluated:faults", "--yes", "--name", "asked", "--json")
     for answer in ("first", "second"):
         assert agentraft(*command, "--detect", "--answer", answer).document["evaluation"]["trials"][0]["before"] == answer
+
+
+def test_effect_of_a_run_in_another_thread_is_rejected(agentraft: Callable[..., Said], tasks: str) -> None:
+    said = agentraft("eval", "evaluated:threaded", "--tasks", tasks, "--fault", "refusal", "--yes", "--json")
+    assert not Path("refunds.txt").exists()
+    assert "ctx.run" in said.document["evaluation"]["clean_runs"][0]["skipped"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Pipeline, RulesVerifier, StepContext, Task
+from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
 from agentraft_ray._providers import limited_calls
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import Fault, evaluate
@@ -47,3 +47,21 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
     outcomes = sorted((trial.step, trial.verified.outcome) for trial in report.evaluation.trials)
     assert outcomes == [("decide", "silent")] * 2 + [("pay", "recovered")] * 2
     assert (refunds.read_text(), asked) == ("10;", ["lookup"])
+
+
+def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
+    sent = tmp_path / "sent"
+    inner = Pipeline([Step("send", lambda ctx: ctx.once("send", lambda: sent.touch()) or "sent")], "sending")  # noqa: PLW0108
+
+    def submits(_: object) -> object:
+        return cluster.submit(inner, Task("Send"), verifier=RulesVerifier()).result().output
+
+    def maps(_: object) -> object:
+        [result] = cluster.map(inner, [Task("Send")], verifier=RulesVerifier())
+        result.raise_for_error()
+        return result.output
+
+    for step in (submits, maps):
+        report = asyncio.run(evaluate(Pipeline([step]), [Task("Send")], faults=[], verifier=RulesVerifier()))
+        assert not sent.exists()
+        assert "must not submit a run to a cluster" in report.evaluation.clean_runs[0].skipped

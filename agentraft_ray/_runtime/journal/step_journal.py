@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._identity import digest, digest_of_parts, idempotency_key
+from agentraft_ray._in_evaluation import reject_real_effect
 from agentraft_ray._protocol.messages import InnerCall, Replay
 from agentraft_ray._protocol.records import CallDetails, CallRecorded, GuardCheck, GuardVerdict, Question
 from agentraft_ray._runtime.child_runs import ChildDefinitions, child_id, fingerprint_of_child
@@ -176,7 +177,9 @@ class StepJournal:
             return self._start(StepCall, scope, spec)
         self._check_unrestricted(f"perform the effect {spec.public_name!r}")
         interceptor, checked = self.execution.interceptor, {} if effect.action is None else effect.action.arguments
-        if interceptor is not None and (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
+        if interceptor is None:
+            reject_real_effect(spec.public_name)
+        elif (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
             spec, effect = _with_arguments(spec, effect, changed)
         kind = EffectCall if effect.action is None else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
         return self._start(functools.partial(kind, effect=effect, history=self._history), scope, spec)
