@@ -403,7 +403,7 @@ def _why_unusable(run: SandboxRun) -> str:
     result = run.result
     if result.success:
         return ""
-    reason = abbreviated(result.error or result.status, 300)
+    reason = abbreviated((result.error or result.status).rpartition("NonRetryableError: ")[2], 300)
     if any(wait.kind == "answer" for wait in result.waits):
         return f"The clean run waits for an answer. Pass answer= or --answer. ({reason})"
     advice = " If it needs the result of an effect, pass stubs= or --stubs." if run.recording.effects else ""
