@@ -28,6 +28,7 @@ __all__ = ["Sample", "Trend", "main", "trends"]
 
 _MAX_RETENTION_S = 300  # the shortest retention with which the default archive is used
 _SAMPLES = 40
+_QUARTERS = 4
 _WARM_UP_RUNS = 20_000  # until the bounded tables of recent run ids are full
 _RAY = "Ray: "
 _MAX_RUNS_PER_BATCH = 200
@@ -83,7 +84,7 @@ def trends(samples: Sequence[Sample]) -> dict[str, Trend]:
     it gained at most 1 MiB in the last quarter. It is "growing" if it gained more in each of the
     last two, at a steady or rising rate, after the warm-up. Otherwise it is "warming up".
     """
-    quarters = [samples[len(samples) * number // 4 : len(samples) * (number + 1) // 4] for number in range(4)]
+    quarters = [samples[len(samples) * number // _QUARTERS : len(samples) * (number + 1) // _QUARTERS] for number in range(_QUARTERS)]
     runs = [statistics.median(sample.runs for sample in quarter) for quarter in quarters]
     found = {}
     for name in sorted({name for sample in samples for name in sample.resident}):
@@ -107,19 +108,18 @@ def _soak(seconds: float, runs_per_s: float, retention_s: int) -> Iterator[Sampl
         Cluster.launch(directory=Path(work), retention_s=retention_s, idempotency_ttl_s=retention_s, log_to_driver=False) as cluster,
     ):
         coordinator = wrap("benchmarks.soak.load:PIPELINE", cluster=cluster, verifier=RulesVerifier())
-        started, runs = time.monotonic(), 0
-        for number in range(1, _SAMPLES + 1):
-            while True:
-                now = time.monotonic()
-                due = min(max(round((now - started + 1) * runs_per_s) - runs, 1), _MAX_RUNS_PER_BATCH)
-                for result in cluster.map(coordinator, map(task, range(runs, runs + due))):
-                    if not result.success:
-                        raise RuntimeError(f"run {result.run_id} did not succeed: {result.error}")
-                runs += due
-                time.sleep(max(0.0, now + 1 - time.monotonic()))
-                if time.monotonic() - started >= seconds * number / _SAMPLES:
-                    break
-            yield Sample(time.monotonic() - started, runs, _resident(cluster, Path(work)))
+        started, runs, samples, elapsed_s = time.monotonic(), 0, 0, 0.0
+        while elapsed_s < seconds or samples < _QUARTERS:  # a busy machine gets fewer runs and samples, not a longer soak
+            due = min(max(round((elapsed_s + 1) * runs_per_s) - runs, 1), _MAX_RUNS_PER_BATCH)
+            for result in cluster.map(coordinator, map(task, range(runs, runs + due))):
+                if not result.success:
+                    raise RuntimeError(f"run {result.run_id} did not succeed: {result.error}")
+            runs += due
+            time.sleep(max(0.0, started + elapsed_s + 1 - time.monotonic()))
+            elapsed_s = time.monotonic() - started
+            if elapsed_s >= seconds * (samples + 1) / _SAMPLES:
+                samples += 1
+                yield Sample(elapsed_s, runs, _resident(cluster, Path(work)))
 
 
 def _resident(cluster: Cluster, directory: Path) -> dict[str, int]:
