@@ -53,6 +53,7 @@ CHUNK_ROWS = 256  # rows in one read or transaction
 _PAGE_ROWS = 1_024
 _PAGES_PER_READ = 64
 _MAX_BACKOFF_S = 0.05
+_GATHER_ROUNDS = 4  # of the event loop, in which the start of the next row joins the result of the last one
 _NANO = 10**9
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
@@ -442,6 +443,8 @@ class BatchTable:
 
     async def _write_queued(self) -> None:
         while self._queue:
+            for _ in range(_GATHER_ROUNDS):
+                await asyncio.sleep(0)
             sizes = itertools.accumulate(len(one.positions) for one in self._queue[:CHUNK_ROWS])
             count = max(1, sum(size <= CHUNK_ROWS for size in sizes))
             queued, self._queue = self._queue[:count], self._queue[count:]

@@ -132,8 +132,15 @@ async def test_concurrent_blocks_run_one_after_the_other() -> None:
         first = asyncio.create_task(batch.process(tickets(4)))
         await until(lambda: order)
         second = asyncio.create_task(batch.process(tickets(8)[4:]))
-        while (await batch.status(refresh=False)).total < 8:
+        while (await batch.status(refresh=False)).total != 8:
             await asyncio.sleep(0.005)
         may_end.set()
         await asyncio.gather(first, second)
     assert order == list(range(8))
+
+
+async def test_result_and_start_of_the_next_row_share_a_transaction() -> None:
+    store = CountingStore()
+    async with coordinator_of(Step("echo", lambda ctx: ctx.task.id), store=store) as coordinator:
+        await batch_of(coordinator, None, max_concurrency=1).process(tickets(20))
+    assert store.writes < 30
