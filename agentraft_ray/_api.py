@@ -6,7 +6,6 @@ import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
@@ -28,7 +27,7 @@ from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import Coordinator
+from agentraft_ray.client._coordinator import Coordinator, Rewrap
 from agentraft_ray.client._local import LocalConnection
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
@@ -218,12 +217,7 @@ def wrap(
     if cluster is not None:
         _refuse_on_cluster(store=store, durability=durability, archive=archive, encryption_key=encryption_key, breaker=given.breaker)
         _reject_deployment_limits(limits)
-        on_cluster = partial(
-            cluster.coordinator, verifier=given.verifier if verifier is None else verifier, settings=settings, on_event=hook
-        )
-        coordinator = on_cluster(pipeline)
-        coordinator.rewrap = on_cluster
-        return coordinator
+        return cluster.coordinator(pipeline, given.verifier if verifier is None else verifier, settings, hook)
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
     compiled = compile_pipeline(found, _chosen(given.verifier if judge is None else judge), settings, plain)
     _tell_missing(compiled.own_verifiers)
@@ -237,7 +231,15 @@ def wrap(
         if not isinstance(run_store, InMemoryCheckpointStore) and plain is None:  # a definition cannot hold a breaker object
             recorder = DefinitionRecorder(reference, given.verifier if verifier is None else verifier, settings, compiled.plan)
         return coordinator_of(
-            compiled, run_store, cipher, hook, mirror=mirror, owns_store=owns_store, lease_ttl_s=limits.lease_ttl_s, recorder=recorder
+            compiled,
+            run_store,
+            cipher,
+            hook,
+            mirror=mirror,
+            owns_store=owns_store,
+            lease_ttl_s=limits.lease_ttl_s,
+            recorder=recorder,
+            rewrap=rewrap,
         )
 
     def rewrap(other: Pipeline | str) -> Coordinator:
@@ -245,9 +247,7 @@ def wrap(
         _check_kinds(found, None, None, None)
         return host(other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False)
 
-    coordinator = host(pipeline, compiled, owns_store=owns_store)
-    coordinator.rewrap = rewrap
-    return coordinator
+    return host(pipeline, compiled, owns_store=owns_store)
 
 
 def coordinator_of(
@@ -260,6 +260,7 @@ def coordinator_of(
     owns_store: bool = False,
     lease_ttl_s: float = Limits.lease_ttl_s,
     recorder: DefinitionRecorder | None = None,
+    rewrap: Rewrap | None = None,
 ) -> Coordinator:
     """A coordinator in this process for a pipeline that was put together already; `owns_store`: it closes the store with itself.
 
@@ -268,7 +269,7 @@ def coordinator_of(
     client = Client(store, cipher, lease_ttl_s=lease_ttl_s)
     make_pipeline = pipeline_factory(compiled, client, on_event)
     connection = LocalConnection(compiled, client, make_pipeline, mirror=mirror, owns_store=owns_store, recorder=recorder)
-    return Coordinator(compiled, client, connection, on_event)
+    return Coordinator(compiled, client, connection, on_event, rewrap)
 
 
 def pipeline_factory(compiled: CompiledPipeline, client: Client, on_event: EventHook | None) -> Callable[[], LocalPipeline]:

@@ -24,7 +24,7 @@ from agentraft_ray.actors.fleet.messages import CommandReply, FleetCommand
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._coordinator import BlockingRunHandle, Coordinator
+from agentraft_ray.client._coordinator import BlockingRunHandle, Coordinator, Rewrap
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
@@ -213,9 +213,10 @@ class Cluster(ClusterClient):
         self, pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings, on_event: EventHook | None
     ) -> Coordinator:
         """What `wrap(pipeline, cluster=cluster)` gives."""
-        return self.background.run(self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event))
+        rewrap = partial(self.coordinator, verifier=verifier, settings=settings, on_event=on_event)
+        return self.background.run(self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event, rewrap))
 
-    async def _hosted(self, definition: bytes, on_event: EventHook | None) -> Coordinator:
+    async def _hosted(self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None) -> Coordinator:
         compiled = load_compiled(definition)
         self._definitions[compiled.plan.fingerprint] = definition
         if self._deployed is not None:
@@ -223,12 +224,12 @@ class Cluster(ClusterClient):
             await self._deployed.fleet.require(compiled.engines)
         else:
             await self._tell_what_waits(compiled)
-        return self._coordinator(compiled, on_event)
+        return self._coordinator(compiled, on_event, rewrap)
 
-    def _coordinator(self, compiled: CompiledPipeline, on_event: EventHook | None = None) -> Coordinator:
+    def _coordinator(self, compiled: CompiledPipeline, on_event: EventHook | None = None, rewrap: Rewrap | None = None) -> Coordinator:
         client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
-        return Coordinator(compiled, client, ClusterConnection(self, compiled, client, join), on_event)
+        return Coordinator(compiled, client, ClusterConnection(self, compiled, client, join), on_event, rewrap)
 
     async def _tell_what_waits(self, compiled: CompiledPipeline) -> None:
         """Log which steps wait for workers that the program that launched this deployment has yet to start."""

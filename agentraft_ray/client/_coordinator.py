@@ -31,6 +31,7 @@ __all__ = [
     "BlockingRunHandle",
     "Coordinator",
     "ManagerConnection",
+    "Rewrap",
     "RunHandle",
     "Submitted",
     "background_result",
@@ -94,6 +95,10 @@ class ManagerConnection(Protocol):
         """Drain the runs of this process, or stop following those of a cluster."""
 
 
+Rewrap = Callable[[Pipeline | str], "Coordinator"]
+"""Returns a coordinator with the same verifier, settings and store for another pipeline."""
+
+
 class Coordinator:
     """Runs one pipeline, in this process or on a cluster. Create it with `wrap`; `run` is all that most programs need.
 
@@ -102,13 +107,18 @@ class Coordinator:
     """
 
     def __init__(
-        self, compiled: CompiledPipeline, client: Client, connection: ManagerConnection, on_event: EventHook | None = None
+        self,
+        compiled: CompiledPipeline,
+        client: Client,
+        connection: ManagerConnection,
+        on_event: EventHook | None = None,
+        rewrap: Rewrap | None = None,
     ) -> None:
         self.compiled = compiled
         self.client = client
         self.connection = connection
         self.on_event = on_event
-        self.rewrap: Callable[[Pipeline | str], Coordinator] | None = None  # set by `wrap`: the same settings for another pipeline
+        self.rewrap = rewrap
 
     def __new__(cls, *args: object, **_: object) -> Coordinator:
         """Reject the constructor call of the first SDK with an error that names its replacement."""
