@@ -67,7 +67,7 @@ class AppendQueue(Generic[R]):
 
     async def _end(self, run: R) -> None:
         try:
-            await cancel_children(self._logs, run.state.children)
+            await cancel_children(self._logs, run.state)
         except StoreError as error:
             self.after(self._scheduler.refused, run, error)
         else:

@@ -15,7 +15,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from agentraft_ray._blocking import runtime_threads
 from agentraft_ray._identity import digest_of_parts
 from agentraft_ray._protocol.plan import BudgetSpec
-from agentraft_ray._runtime.commands import add_parent
+from agentraft_ray._runtime.commands import add_parent, has_other_parent
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.run_log import RunLogs
@@ -209,6 +209,8 @@ async def _drive(coordinator: _Coordinator, task: Task, run_id: str, budget: Bud
                 await coordinator.reopen(run_id, budget=_limits(budget, result.cost))
             elif result.status not in ("running", "waiting"):
                 return result
+            # The origin of a fork must not cancel a child that the fork is waiting for.
+            await coordinator.connection.call(add_parent(coordinator.client.logs, run_id, task.parent))
             result = await coordinator.resume(run_id)
         if result.status not in ("running", "waiting") or (result.is_parked and all(wait.kind != "drained" for wait in result.waits)):
             return result
@@ -227,7 +229,8 @@ async def _leave(coordinator: _Coordinator, work: asyncio.Future[RunResult], run
     try:
         while not await _exists(coordinator, run_id) and not work.done():
             await asyncio.wait([work], timeout=_POLL_S)
-        if await coordinator.has_ended(parent):
+        logs = coordinator.client.logs
+        if await coordinator.has_ended(parent) and not await coordinator.connection.call(has_other_parent(logs, run_id, parent)):
             await coordinator.cancel(run_id, by_parent=True)
     except AgentRaftError as error:
         _log.warning("run %s: not cancelled with its parent, and may still run: %s", run_id, error, extra={"run_id": run_id})

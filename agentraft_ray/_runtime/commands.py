@@ -7,7 +7,7 @@ import contextlib
 import logging
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
@@ -39,6 +39,7 @@ __all__ = [
     "command_event",
     "end_children",
     "end_unattended",
+    "has_other_parent",
     "is_undecided",
     "open_question",
     "push",
@@ -208,21 +209,36 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
 
 
-async def cancel_children(logs: RunLogs, run_ids: Iterable[str]) -> None:
-    """Cancel the runs whose parent is about to end, through their inboxes. For those that do not exist yet see `ChildRuns`.
+async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+    """Return True if a fork or origin of `parent` still waits for this child run, and is not being cancelled."""
+    for other in {(await logs.first_record(run_id)).task.parent, *await added_parents(logs, run_id)} - {parent, ""}:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            commands = await logs.store.inbox(other)  # first: a command that leaves the inbox is in the log
+            state = await logs.fold(other)
+            is_cancelled = any(command_event(other, command, logs.cipher).kind == "cancel" for command in commands)
+            if state.finished is None and run_id in state.children and not is_cancelled:
+                return True
+    return False
+
+
+async def cancel_children(logs: RunLogs, parent: RunState) -> None:
+    """Cancel the child runs of a run that is about to end, unless another run waits for them.
+
+    For those that do not exist yet see `ChildRuns`.
 
     Raises StoreUnavailable or StoreFull: then the parent has to wait.
     """
 
     async def cancel(run_id: str) -> None:
         try:
-            await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+            if not await has_other_parent(logs, run_id, parent.run_id):
+                await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
         except (StoreUnavailable, StoreFull):
             raise
         except AgentRaftError as error:
             _log.warning("run %s was not cancelled with its parent: %s", run_id, error, extra={"run_id": run_id})
 
-    await asyncio.gather(*map(cancel, run_ids))
+    await asyncio.gather(*map(cancel, parent.children))
 
 
 async def end_unattended(
@@ -275,7 +291,7 @@ async def _take_commands(
     if ready is None:
         return True
     if state.finished is not None:
-        await cancel_children(logs, state.children)
+        await cancel_children(logs, state)
         await end_children(logs, token.owner, state, poll_s=poll_s)
     answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
     if answer.kind is not AnswerKind.APPENDED:
