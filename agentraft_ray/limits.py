@@ -57,6 +57,8 @@ class Budget:
     def __post_init__(self) -> None:
         for name in ("attempts", "tokens", "usd", "seconds"):
             value = getattr(self, name)
+            if value is not None and math.isnan(value):
+                raise InvalidConfig(f"Budget.{name} must be a number, got nan. Leave it out for no limit.")
             if value is not None and value < 0:
                 raise InvalidConfig(f"budget {name}={value} is negative; leave it out for no limit")
         if self.usd is not None and self.reserve.usd is None:

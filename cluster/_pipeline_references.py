@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
+from agentraft_ray._runtime.rate_limits import checked_rate_limits
 from agentraft_ray._runtime.run_log import RunLogs, changed_between
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import decode, encode
@@ -16,8 +17,9 @@ from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
+from agentraft_ray.verifier._prices import checked_prices
 
-__all__ = ["PipelineReference", "budget_of", "keep", "load_reference", "reference_of_run"]
+__all__ = ["PipelineReference", "budget_of", "keep", "load_reference", "reference_of_run", "with_settings"]
 
 _BUDGET = ("attempts", "tokens", "usd", "seconds", "reserve_tokens", "reserve_usd")
 
@@ -89,6 +91,17 @@ def budget_of(limits: Mapping[str, Any]) -> Budget | None:
     except (TypeError, ValueError) as error:
         raise InvalidConfig(f"a budget is made of numbers: {error}") from None
     return Budget(**whole, **other, reserve=reserve)  # type: ignore[arg-type]
+
+
+def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
+    """Return `base` with the settings that a file or command gives, by the names of `wrap`. Raises InvalidConfig."""
+    changes = dict(given)
+    if "max_retries" in changes:
+        changes["retry"] = replace(base.retry, max_retries=changes.pop("max_retries"))
+    for name, convert in (("budget", budget_of), ("prices", checked_prices), ("rate_limits", checked_rate_limits)):
+        if name in changes:
+            changes[name] = convert(changes[name])
+    return replace(base, **changes)
 
 
 def _recorded(run_id: str, definition: bytes | None) -> PipelineReference:

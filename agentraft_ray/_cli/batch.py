@@ -11,7 +11,6 @@ import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -25,6 +24,7 @@ from agentraft_ray._display import cost_text
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, BatchStatus, RowFilter
 from agentraft_ray.batch._display import progress_text
+from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.cluster._progress import ProgressLine
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 
@@ -95,7 +95,8 @@ def _execution_options(command: Command) -> Command:
             "total",
             multiple=True,
             metavar="NAME=N",
-            help="The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It is stored with the batch.",
+            help="The budget of the whole batch: tokens, usd, reserve_tokens, reserve_usd. It replaces the stored one. Without a "
+            "reserve (the most that one attempt costs) or --row-budget, the cost of the rows in progress is only estimated.",
         ),
         click.option("--concurrency", "max_concurrency", type=click.IntRange(1), help="The most rows in progress (default 100)."),
         click.option("--max-failure-rate", type=click.FloatRange(0, 1), help="Pause above this share of failed rows (default 0.5)."),
@@ -155,9 +156,7 @@ def retry(name: str, filters: RowFilter, pipeline: str, step: str | None, fresh:
       agentraft batch retry november --status succeeded --step reply
     """
     job = _Job(name, **options)
-    if not pipeline and (job.verifier or job.settings.given):
-        raise click.UsageError("--verifier and the settings of runs require --pipeline.")
-    if filters["status"] is None and filters["ids"] is None:
+    if all(value is None for value in filters.values()):
         filters["status"] = "failed"
 
     def start(one: AsyncBatch, progress: _Progress) -> Awaitable[BatchStatus]:
@@ -185,12 +184,9 @@ class _Job:
         place: ClusterSettings,
         **limits: Any,
     ) -> None:
-        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - the runtime is slow to import
-        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
+        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - the runtime is slow to import
 
-        if output is not None:
-            check_destination(output)
-        self.verifier, self.settings = verifier, settings
+        self._verifier, self._settings = verifier, settings
         self._name, self._output, self._printer, self._place = name, output, printer, place
         self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
         self._line = None if quiet else ProgressLine()
@@ -198,6 +194,10 @@ class _Job:
 
     def execute(self, pipeline: str, start: Callable[[AsyncBatch, _Progress], Awaitable[BatchStatus]], **source: Any) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
+        from agentraft_ray.batch._export import check_destination  # noqa: PLC0415 - the runtime is slow to import
+
+        if self._output is not None:
+            check_destination(self._output, source.get("rows"))
         sys.path.insert(0, str(Path.cwd()))  # a console script does not have it on its path
         with only_results_on_stdout(), _sigterm_as_ctrl_c(), _file_errors(), self._warnings(), self._coordinator(pipeline) as coordinator:
             one = coordinator.batch(name=self._name, **source, **self._limits).aio
@@ -269,29 +269,26 @@ class _Job:
             if not pipeline:
                 raise
             last = None
-        if not pipeline:
-            if last is None:
-                raise InvalidConfig(
-                    f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE."
-                )
-            return last.pipeline, last.verifier, last.settings
-        work = work_of(pipeline, self.verifier, self.settings, self._place, None)
-        settings = work.settings
-        if last is None:
-            return work.pipeline, work.verifier, settings
-        if not self.settings.given and settings == self.settings.over({}):  # nor does agentraft.toml have settings for it
-            settings = last.settings
-        prices, rate_limits = settings.prices or last.settings.prices, settings.rate_limits or last.settings.rate_limits
-        return work.pipeline, work.verifier or last.verifier, replace(settings, prices=prices, rate_limits=rate_limits)
+        if pipeline:
+            work = work_of(pipeline, self._verifier, self._settings, self._place, None, last.settings if last else None)
+            return work.pipeline, work.verifier or (last.verifier if last else ""), work.settings
+        if last is None or not last.pipeline:
+            raise InvalidConfig(f"The store has no import path for the pipeline of batch {self._name!r}. Pass --pipeline MODULE:PIPELINE.")
+        return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
 
     async def _last_definition(self, client: Client) -> Definition | None:
+        """Return the settings of the batch's last run, and its import paths if they are known."""
         from agentraft_ray._runtime.definitions import Definition, document_name  # noqa: PLC0415
         from agentraft_ray.actors.rpc.messages import decode  # noqa: PLC0415
 
-        status = await client.batch(self._name).status(refresh=False)
-        data = await client.store.document(document_name(bytes.fromhex(status.fingerprint)))
-        definition: Definition | None = None if data is None else decode(data, Definition)
-        return definition if definition is not None and definition.is_by_path else None
+        head = await BatchTable(client.logs, self._name).head()
+        if not head.definition:
+            return None
+        own: Definition = decode(head.definition, Definition)
+        # All pipelines with this fingerprint share the document. It exists only if their verifier can be imported.
+        if (shared := await client.store.document(document_name(head.fingerprint))) is None:
+            return Definition("", own.verifier, own.settings)
+        return Definition(own.pipeline, own.verifier or decode(shared, Definition).verifier, own.settings)
 
 
 class _FirstWarnings(logging.Handler):

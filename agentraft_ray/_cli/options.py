@@ -5,9 +5,9 @@ from __future__ import annotations
 import functools
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import MISSING, asdict, dataclass, fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -92,9 +92,35 @@ class RunOptions:
 
     given: Mapping[str, Any]
 
-    def over(self, usual: Mapping[str, Any]) -> RunSettings:
-        """All settings of a run; `usual` holds where an option is not given. Raises InvalidConfig."""
-        return _run_settings(**{**usual, **self.given})
+    def over(self, base: RunSettings) -> RunSettings:
+        """Return `base` with the options that were given. Raises InvalidConfig."""
+        from agentraft_ray.cluster._pipeline_references import with_settings  # noqa: PLC0415 - the runtime is slow to import
+        from agentraft_ray.limits import Price, RateLimit  # noqa: PLC0415
+
+        tables = {
+            "prices": _with_fields(base.prices, self.given.get("prices", ()), Price, float, "--price"),
+            "rate_limits": _with_fields(base.rate_limits, self.given.get("rate_limits", ()), RateLimit, int, "--rate-limit"),
+        }
+        return with_settings(base, {**self.given, **tables})
+
+
+def _with_fields(table: Mapping[str, Any], options: Sequence[str], kind: type, number: type, flag: str) -> dict[str, Any]:
+    """Return a table of dataclasses, changed by options of the form ``NAME.FIELD=N``."""
+    entries, known = {name: asdict(entry) for name, entry in table.items()}, fields(kind)
+    names = [field.name for field in known]
+    for option in options:
+        key, _, value = option.rpartition("=")
+        name, _, field = key.rpartition(".")
+        if not name or field not in names:
+            raise click.UsageError(f"{flag} must be NAME.FIELD=N with one of the fields {', '.join(names)}, got {option!r}.")
+        try:
+            entries.setdefault(name, {})[field] = number(value)
+        except ValueError:
+            raise click.UsageError(f"{flag} {key} must be {'an integer' if number is int else 'a number'}, got {value!r}.") from None
+    for name, entry in entries.items():
+        if missing := [field.name for field in known if field.default is MISSING and field.name not in entry]:
+            raise click.UsageError(f"{flag} must also set {name}.{missing[0]}.")
+    return {name: kind(**entry) for name, entry in entries.items()}
 
 
 def budget_option(command: Command, flag: str = "--budget") -> Command:
@@ -125,6 +151,20 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         help="Seconds that a run waits by itself for a service (default 900).",
     )
     @functools.partial(budget_option, flag=budget_flag)
+    @click.option(
+        "--rate-limit",
+        "rate_limits",
+        multiple=True,
+        metavar="NAME.FIELD=N",
+        help="A rate limit, such as openai.requests_per_minute=600. The other fields are tokens_per_minute and max_concurrency.",
+    )
+    @click.option(
+        "--price",
+        "prices",
+        multiple=True,
+        metavar="MODEL.FIELD=USD",
+        help="The price of a million tokens, such as my-model.input=0.15. The other fields are output, cached_input and cache_write.",
+    )
     @click.option("--require-model", is_flag=True, default=None, help="Refuse to judge HIGH steps by rules alone.")
     @click.option(
         "--keep-rejected", is_flag=True, default=None, help="Keep rejected outputs beside the log, for `agentraft verifier logs`."
@@ -141,20 +181,10 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
             "keep_rejected",
         )
         given = {name: value for name in names if (value := words.pop(name)) is not None}
-        if words["budget"]:
-            given["budget"] = words["budget"]
-        del words["budget"]
+        given |= {name: value for name in ("budget", "prices", "rate_limits") if (value := words.pop(name))}
         return command(*args, settings=RunOptions(given), **words)
 
     return with_settings
-
-
-def _run_settings(*, budget: Mapping[str, Any] | None = None, max_retries: int = 2, **words: Any) -> RunSettings:
-    from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
-    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
-    from agentraft_ray.limits import RetryPolicy  # noqa: PLC0415
-
-    return RunSettings(retry=RetryPolicy(max_retries=max_retries), budget=budget_of(budget or {}), **words)
 
 
 @asynccontextmanager

@@ -198,9 +198,14 @@ def work_of(
     settings: RunOptions,
     place: ClusterSettings,
     hook: Callable[[Event], None] | None,
+    base: RunSettings | None = None,
 ) -> _Work:
     """A pipeline by its path, or by the name that the settings of a server give it. A path that these name once, without a verifier
-    beside it, has theirs. Raises InvalidConfig for a name that nothing has."""
+    beside it, has theirs. Raises InvalidConfig for a name that nothing has.
+
+    `base` has the settings that neither the options nor the file give.
+    """
+    from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
     from agentraft_ray.cluster._settings import made  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - pydantic, which `ls` does without
 
@@ -208,9 +213,9 @@ def work_of(
     found = [known[pipeline]] if pipeline in known else [one for one in known.values() if one.path == pipeline and not verifier]
     if len(found) == 1:
         [named] = found
-        return _Work(named.path, verifier or named.verifier, settings.over(named.model_dump(exclude={"path", "verifier"})), place, hook)
+        return _Work(named.path, verifier or named.verifier, settings.over(named.run_settings(base)), place, hook)
     if ":" in pipeline or not pipeline:
-        return _Work(pipeline, verifier, settings.over({}), place, hook)
+        return _Work(pipeline, verifier, settings.over(base or RunSettings()), place, hook)
     there = ", ".join(sorted(known)) or "none"
     raise InvalidConfig(f"{pipeline!r} is neither module:variable nor a name in [serve.pipelines] of agentraft.toml; there are: {there}")
 

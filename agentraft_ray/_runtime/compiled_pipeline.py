@@ -108,6 +108,7 @@ class CompiledPipeline:
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
     redact: Redact | None = field(default=None, repr=False)
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
+    settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)  # from which it was compiled
 
     @property
     def child_settings(self) -> RunSettings:
@@ -189,6 +190,7 @@ def compile_pipeline(
         prices=settings.prices,
         redact=_redact_of(settings),
         rate_limits=settings.rate_limits,
+        settings=settings,
     )
 
 

@@ -10,14 +10,23 @@ from types import ModuleType
 import msgspec
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray._runtime.import_paths import path_of
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import StoreFull
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier
 
-__all__ = ["Definition", "DefinitionRecorder", "application_modules", "definition_in", "document_name", "step_modules", "with_redact_path"]
+__all__ = [
+    "Definition",
+    "DefinitionRecorder",
+    "application_modules",
+    "definition_in",
+    "document_name",
+    "importable_part",
+    "step_modules",
+    "with_redact_path",
+]
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +69,15 @@ def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings |
         return settings
     path = path_of(redact, [*filter(None, [getattr(redact, "__module__", None)]), *modules])
     return replace(settings, redact=path) if path else None
+
+
+def importable_part(compiled: CompiledPipeline) -> Definition:
+    """Return the settings and the known import paths of a pipeline. Objects without a path are left out."""
+    if compiled.definition:
+        return msgspec.structs.replace(msgspec.msgpack.decode(compiled.definition, type=Definition), value=b"")
+    modules = application_modules(step_modules(compiled.pipeline))
+    settings = with_redact_path(compiled.settings, modules) or replace(compiled.settings, redact=None)
+    return Definition(path_of(compiled.pipeline, modules), "", settings)
 
 
 class DefinitionRecorder:

@@ -13,9 +13,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from dataclasses import replace as replace_field
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypedDict, TypeVar, Unpack
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._blocking import runtime_threads, user_threads
+from agentraft_ray._runtime.definitions import importable_part
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.lending import waits_for_run
 from agentraft_ray._runtime.outputs import PastType
@@ -27,7 +29,7 @@ from agentraft_ray.batch._limits import LAST_FAILURE, pause, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._ports import ClientPort, ConnectionPort, CoordinatorPort, DatasetPort
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
-from agentraft_ray.batch._schema import arrow_schema, arrow_table, columns_of, concatenated, data_frame, merged
+from agentraft_ray.batch._schema import arrow_schema, arrow_table, concatenated, data_frame, merged
 from agentraft_ray.batch._table import CHUNK_ROWS, NOTHING, BatchSettings, BatchTable, Entry, Head, Redo, batch_names
 from agentraft_ray.checkpoint._codec import decode_output
 from agentraft_ray.errors import AgentRaftError, BatchNotFound, InvalidConfig, RunExpired, RunNotFound, StoreError
@@ -140,7 +142,7 @@ class AsyncBatch:
             StoreError: The store is unavailable or full. Run the batch again when it is back.
         """
         if output is not None:
-            check_destination(output)
+            check_destination(output, self._source)
         if self._is_consumed:
             raise InvalidConfig("The rows of this batch came from an iterator that was read in part. Create the batch again with new rows.")
         status = await self._call(lambda table: self._run(table, self._source, progress))
@@ -299,9 +301,9 @@ class AsyncBatch:
         if settings.canary != head.settings.canary:
             head.canary_started, head.recent = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
-        head.fingerprint = runner.compiled.plan.fingerprint
-        columns = columns_of(runner.compiled.output_types[-1].annotation)
-        head.columns = merged(head.columns, columns) if head.ended or head.counts["running"] else columns
+        head.fingerprint, head.retention_s = runner.compiled.plan.fingerprint, self._client.store.history_s
+        head.definition = msgpack.encode(importable_part(runner.compiled))
+        head.columns = merged(head.columns if head.ended or head.counts["running"] else {}, runner.compiled.output_types[-1].annotation)
 
     async def pause(self, reason: str = "") -> None:
         """Let no further row start in any process. `run` returns when the others have ended."""
@@ -487,9 +489,11 @@ class AsyncBatch:
             The number of rows.
 
         Raises:
+            InvalidConfig: The destination is invalid, or is part of the input.
             OSError: The files cannot be written.
             RunExpired: See `rows`.
         """
+        check_destination(destination, self._source)
 
         async def write(table: BatchTable) -> int:
             with contextlib.closing(Exporter(destination, (await table.head()).columns)) as exporter:
@@ -510,7 +514,7 @@ class AsyncBatch:
         progress: Callable[[BatchStatus], None] | None = None,
         **filters: Unpack[RowFilter],
     ) -> BatchStatus:
-        """Run rows again: the failed rows, unless `status`, `ids` or `positions` is given.
+        """Run rows again: the failed rows, unless `status`, `cause`, `ids` or `positions` is given.
 
         Committed steps that have not changed are kept, and no effect runs twice. An output or
         question that waits for a human is discarded. A row that has succeeded runs again only if
@@ -527,7 +531,7 @@ class AsyncBatch:
         Returns:
             The status when the rows have ended or wait again, or the batch has paused.
         """
-        if all(filters.get(name) is None for name in ("status", "ids", "positions")):
+        if all(filters.get(name) is None for name in ("status", "cause", "ids", "positions")):
             filters["status"] = "failed"
         return await self._redo("", pipeline, fresh, by, progress, filters)
 
@@ -564,6 +568,8 @@ class AsyncBatch:
         runner = self._runner if pipeline is None else await self._rewrapped(pipeline)
         if step and runner is not None and runner.compiled.plan.index_of(step) is None:
             raise InvalidConfig(f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}.")
+        if runner is not None:  # reject an invalid pipeline before any row is marked
+            self._configure(await self._call(BatchTable.head), runner)
         self._runner, self._is_rewrapped = runner, self._is_rewrapped or pipeline is not None
 
         def mark(selected: Entry, _: Head, entry: Entry) -> Entry | None:
@@ -766,7 +772,7 @@ async def list_batches(client: ClientPort) -> list[BatchStatus]:
     """Return the status of every batch from its counters, newest first."""
     found = []
     for name in reversed(await batch_names(client.logs)):
-        with contextlib.suppress(BatchNotFound):  # it is being created or deleted
+        with contextlib.suppress(BatchNotFound):  # it has expired, or is being created or deleted
             found.append(await AsyncBatch(client, name).status(refresh=False))
     return found
 

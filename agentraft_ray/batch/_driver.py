@@ -249,8 +249,10 @@ class BatchDriver:
     def _admit(self, positions: Sequence[int], transaction: Transaction) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
         for position in positions:
-            entry = transaction.get(position)
-            if self._starts[position].cancelled():  # the driver was stopped while this change was queued
+            entry, work = transaction.get(position), self._rows.get(position)
+            is_stopped = self._starts[position].cancelled()  # while this change was queued
+            is_replaced = work is not None and work.entry.content != entry.content  # another row has taken its id
+            if is_stopped or is_replaced:
                 answers[position] = None
                 continue
             verdict = admit(transaction.head, entry, self._budget) if entry.status == "pending" else entry
@@ -266,7 +268,7 @@ class BatchDriver:
         async for entries in self._table.scan(["running"]):
             for entry in entries:
                 if (started := self._starts.pop(entry.position, None)) is not None and not started.done():
-                    started.set_result(entry)
+                    started.set_result(entry if entry.content == self._rows[entry.position].entry.content else None)
             found = await self._continuable(entries, is_first=False)
             works = [_Work(entry) for entry in found if entry.position not in self._rows]  # the window may have taken some meanwhile
             self._rows |= {work.entry.position: work for work in works}

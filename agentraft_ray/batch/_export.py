@@ -9,7 +9,7 @@ import re
 import secrets
 import tempfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import IO, Any
 
 from agentraft_ray._locations import open_location
@@ -36,11 +36,25 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
     return suffix
 
 
-def check_destination(destination: str | os.PathLike[str]) -> None:
-    """Raise InvalidConfig or MissingExtra if results cannot be written there."""
+def check_destination(destination: str | os.PathLike[str], source: object = None) -> None:
+    """Raise InvalidConfig or MissingExtra if the results of `source` cannot be written there."""
+    if isinstance(source, (str, os.PathLike)) and _overlaps(destination, source):
+        raise InvalidConfig(
+            f"The output must be outside the input {os.fspath(source)!r}, got {os.fspath(destination)!r}. "
+            "The results would replace the rows, or be read as new rows."
+        )
     if open_location(destination).url.startswith("s3://") or _suffix(destination) in ("", ".parquet"):
         _suffix(destination)
         require_extra("Exporting a batch to Parquet or S3", "batch")
+
+
+def _overlaps(destination: str | os.PathLike[str], source: str | os.PathLike[str]) -> bool:
+    """Return True if an export would replace the input, or add files to it."""
+    output, rows = (url if (url := open_location(one).url).startswith("s3://") else os.path.realpath(url) for one in (destination, source))
+    written, read = PurePosixPath(output), PurePosixPath(rows)
+    if written.is_relative_to(read):
+        return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
+    return read.parent == written and _PART.fullmatch(read.name) is not None
 
 
 class Exporter:

@@ -18,6 +18,7 @@ import sys
 import time
 import urllib.parse
 import weakref
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
 from functools import partial
@@ -365,8 +366,18 @@ def _list_files(url: str) -> list[_File]:
     return [_File(name, partial(opener, f"{root}/{name}")) for name in names]
 
 
+@contextlib.contextmanager
+def _reporting_damage(file: _File) -> Iterator[None]:
+    try:
+        yield
+    except AgentRaftError:
+        raise
+    except (ValueError, EOFError, zlib.error, gzip.BadGzipFile) as error:  # pyarrow.ArrowInvalid is a ValueError
+        raise InvalidConfig(f"The input {file.name} must be a complete, valid file, got the error: {error}") from error
+
+
 def _count_parquet(file: _File) -> int:
-    with file.open() as stream:
+    with file.open() as stream, _reporting_damage(file):
         return int(_parquet(stream).metadata.num_rows)
 
 
@@ -379,7 +390,7 @@ def _parquet(stream: IO[bytes]) -> Any:
 def _file_records(file: _File) -> Iterator[Any]:
     folders = (folder.partition("=") for folder in file.name.split("/")[:-1] if "=" in folder)  # Hive partitions
     partitions = {name: None if value == "__HIVE_DEFAULT_PARTITION__" else urllib.parse.unquote(value) for name, _, value in folders}
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as stack, _reporting_damage(file):
         stream: Any = stack.enter_context(file.open())
         if file.format == "parquet":
             records = _arrow_records(_parquet(stream).iter_batches(CHUNK_ROWS, use_threads=False))

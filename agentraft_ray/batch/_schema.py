@@ -20,9 +20,10 @@ from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_t
 from agentraft_ray._values.instances import is_data_class, json_value
 from agentraft_ray.batch._results import BatchRow, RowEffect
 from agentraft_ray.checkpoint._codec import decode_output, encode_output
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.extras import importing_extra
 
-__all__ = ["arrow_schema", "arrow_table", "column_names", "columns_of", "concatenated", "data_frame", "merged", "record_of"]
+__all__ = ["arrow_schema", "arrow_table", "column_names", "concatenated", "data_frame", "merged", "record_of"]
 
 _OUTPUT = ""  # stands for the whole output among the fields
 _TYPES: dict[type, str] = {
@@ -62,9 +63,20 @@ def columns_of(annotation: Any) -> dict[str, str]:
     return columns
 
 
-def merged(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
-    """Return columns that hold the outputs of two pipelines."""
-    return {**old, **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()}}
+def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
+    """Return columns that hold the earlier outputs and those of a new return annotation.
+
+    Raises:
+        InvalidConfig: A named tuple, which is stored without its field names, does not match the columns.
+    """
+    new, output = columns_of(annotation), _required(annotation)
+    columns = {**old, **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()}}
+    if isinstance(output, type) and issubclass(output, tuple) and list(columns)[: len(new)] != list(new):
+        raise InvalidConfig(
+            f"The fields of a NamedTuple must start with the batch's fields {list(old)[1:]} in the same order, got {list(new)[1:]}. "
+            "Return a dataclass instead."
+        )
+    return columns
 
 
 def _required(annotation: Any) -> Any:

@@ -57,6 +57,7 @@ _GATHER_ROUNDS = 4  # of the event loop, in which the start of the next row join
 _NANO = 10**9
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
+_PREFIX = "batch."  # of the name of a table
 
 
 class Amount(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -128,6 +129,8 @@ def checked_settings(*, budget: Budget | None, **given: str | float | None) -> d
         raise InvalidConfig(f"The budget of a batch must be a Budget in tokens or usd, got {budget!r}. Limit each row with wrap(budget=).")
     if not all(math.isfinite(limit or 0) for limit in (budget.tokens, budget.usd)):
         raise InvalidConfig(f"The budget of a batch must be finite, got {budget!r}. Use Budget() for no limit.")
+    if budget.tokens is None and budget.usd is None and Amount.of(budget.reserve) != NOTHING:
+        raise InvalidConfig("A budget with a reserve must have a limit in tokens or usd, got none. It would remove the stored limit.")
     tokens = None if budget.tokens is None else int(budget.tokens)
     return settings | {"budget_tokens": tokens, "budget_usd": budget.usd, "reserve": Amount.of(budget.reserve)}
 
@@ -214,6 +217,8 @@ class Head(msgspec.Struct):
         recent: Whether each of the latest rows has failed, as bytes 0 and 1.
         blocked: The number of consecutive rows that need a repair.
         canary_started: The number of rows of the canary that have started, or None once it passed.
+        definition: The encoded import paths and settings with which it last ran, for the command line.
+        retention_s: How long the batch stays after its last change once it has finished, or 0.
     """
 
     salt: bytes
@@ -241,6 +246,13 @@ class Head(msgspec.Struct):
     last_failure: str = ""
     blocked: int = 0
     canary_started: int | None = 0
+    definition: bytes = b""
+    retention_s: int = 0
+
+    @property
+    def is_finished(self) -> bool:
+        """True if the input has been read and every row has ended."""
+        return self.is_read and not (self.counts["pending"] or self.counts["running"] or self.counts["waiting"])
 
 
 Change = Callable[[Head, Entry], Entry | None]
@@ -325,7 +337,7 @@ class BatchTable:
             raise InvalidConfig(f"The name of a batch must be 1 to 64 letters, digits, '_' and '-', got {name!r:.100}.")
         self.name = name
         self._logs = logs
-        self._stored_as = f"batch.{name}"
+        self._stored_as = _PREFIX + name
         self._lock = asyncio.Lock()
         self._queue: list[_Queued] = []
         self._last: asyncio.Future[Any] | None = None
@@ -382,13 +394,14 @@ class BatchTable:
 
     async def create(self) -> None:
         """Create the batch unless it exists."""
-        await _change_registry(self._logs, lambda names: names if self.name in names else [*names, self.name])
+        await _register(self._logs, self.name)  # so that a crash leaves no unlisted batch
         await self._write(b"", {"head": _encode(Head(secrets.token_bytes(16), time.time()))})
+        await _register(self._logs, self.name)  # another process may have removed the name meanwhile
 
     async def delete(self) -> None:
         """Delete the batch."""
         await self._logs.store.delete_table(self._stored_as)
-        await _change_registry(self._logs, lambda names: [name for name in names if name != self.name])
+        await _register(self._logs, None)
 
     async def transact(self, work: Callable[[Transaction], Awaitable[T]], positions: Iterable[int] = ()) -> T:
         """Call `work` on the head and some rows, and write its changes. Repeat on a conflict."""
@@ -401,15 +414,16 @@ class BatchTable:
                 if not transaction.writes and _encode(transaction.head) == values["head"]:
                     return result
                 transaction.head.updated_at = time.time()
-                if await self._write(version, transaction.writes | {"head": _encode(transaction.head)}):
+                ttl_s = transaction.head.retention_s if transaction.head.is_finished else 0
+                if await self._write(version, transaction.writes | {"head": _encode(transaction.head)}, ttl_s):
                     return result
                 await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - jitter
                 backoff_s = min(_MAX_BACKOFF_S, 2 * backoff_s)
 
-    async def _write(self, expected: bytes, values: dict[str, bytes]) -> bool:
+    async def _write(self, expected: bytes, values: dict[str, bytes], ttl_s: int = 0) -> bool:
         encrypt = self._logs.cipher.encrypt_blob
         stored = {field: encrypt(self._stored_as, field.encode(), data) for field, data in values.items()}
-        return await self._logs.store.write_table(self._stored_as, expected, secrets.token_bytes(12), stored)
+        return await self._logs.store.write_table(self._stored_as, expected, secrets.token_bytes(12), stored, ttl_s)
 
     async def change_head(self, change: Callable[[Head], None]) -> Head:
         """Modify the head, and return it."""
@@ -486,9 +500,13 @@ async def batch_names(logs: RunLogs) -> list[str]:
     return (names or b"").decode().split()
 
 
-async def _change_registry(logs: RunLogs, change: Callable[[list[str]], list[str]]) -> None:
+async def _register(logs: RunLogs, new: str | None) -> None:
+    """Add a name to the list of batches, and remove the names of deleted and expired batches."""
     while True:
         version, [stored] = await logs.store.read_table(_REGISTRY, ["names"])
-        names = " ".join(change((stored or b"").decode().split())).encode()
-        if names == stored or await logs.store.write_table(_REGISTRY, version, secrets.token_bytes(12), {"names": names}):
+        names = (stored or b"").decode().split()
+        kept = [name for name in names if name == new or (await logs.store.read_table(_PREFIX + name, []))[0]]
+        kept += [] if new is None or new in names else [new]
+        # Writing an unchanged list makes a concurrent removal of the new name conflict.
+        if await logs.store.write_table(_REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}):
             return

@@ -212,7 +212,8 @@ return 1
 #   ARCHIVE head, pointer, expiry of the file (ms)    1 = the tombstone has this pointer now; 0 = the run has changed
 #   RESTORE pointer, label, committed steps, records, blobs
 #   PUT    name, data
-#   SWAP   expected version, new version, list of field, value ...; its one key is the table, whose field '' is the version
+#   SWAP   expected version, new version, seconds to live or 0, list of field, value ...; its one key is the table, whose field ''
+#          is the version
 # KEYS: those of the items one after another, all six of `RunKeys`, or the first three for META and for an APPEND that is not wide,
 # or that of the documents for PUT. Then those of the index.
 # Answers: a number = done (1 for APPEND, and for an ADMIT that has made the run); an array starting with a word = refused; META, and
@@ -525,7 +526,7 @@ local function put()
 end
 
 local function swap()
-  local at, expected, version, values = take_keys(1), take(), take(), take_list()
+  local at, expected, version, ttl_s, values = take_keys(1), take(), take(), take(), take_list()
   local found = try('HGET', KEYS[at], '') or ''
   if type(found) == 'table' then return failed(found.err, KEYS[at]) end
   if found ~= expected then return found == version and 1 or 0 end
@@ -533,6 +534,7 @@ local function swap()
     call('HSET', KEYS[at], unpack(values, from, math.min(from + 199, #values)))
   end
   call('HSET', KEYS[at], '', version)
+  if ttl_s == '0' then call('PERSIST', KEYS[at]) else call('EXPIRE', KEYS[at], ttl_s) end
   return 1
 end
 

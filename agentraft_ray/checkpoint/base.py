@@ -470,17 +470,24 @@ class RunStore(ABC):
     async def documents(self) -> dict[str, bytes]:
         """All documents by their names. Raises ForeignKey."""
 
+    @property
+    def history_s(self) -> int:
+        """How long the store keeps the id, log or archived copy of a finished run, in seconds. 0 means forever."""
+        return 0
+
     @abstractmethod
     async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
         """Return the version of a table and the values of some fields, as of one moment.
 
-        A table is a map that never expires, such as the rows of a batch. Its name has the form of
-        a run id, and its field names are not empty. The version of a missing table is b"".
+        A table is a map, such as the rows of a batch. Its name has the form of a run id, and its
+        field names are not empty. The version of a missing table is b"".
         """
 
     @abstractmethod
-    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes], ttl_s: int = 0) -> bool:
         """Set the version and some fields of a table atomically, if its version is `expected`.
+
+        The table expires after `ttl_s` seconds unless it is written again. With 0, it never expires.
 
         Returns:
             True if the table now durably has `version`, which must be new and not empty.

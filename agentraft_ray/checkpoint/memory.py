@@ -373,6 +373,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         self._readers: dict[asyncio.Future[None], str] = {}  # the calls of `read_queue` that wait, with their owners
         self._saved: dict[str, list[tuple[int, bytes]]] = {}
         self._tables: dict[str, dict[str, bytes]] = {}  # the field "" holds the version
+        self._table_expiries: dict[str, float] = {}
 
     async def open(self) -> None:
         """Nothing to connect to."""
@@ -561,24 +562,36 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._turn:
             return dict(self.table.documents)
 
+    @property
+    def history_s(self) -> int:
+        """See `RunStore.history_s`."""
+        return max(self.limits.retention_s, self.limits.idempotency_ttl_s)
+
+    def _unexpired_table(self, name: str) -> dict[str, bytes]:
+        if name in self._table_expiries and self._table_expiries[name] <= self.table.clock():
+            del self._tables[name], self._table_expiries[name]
+        return self._tables.get(check_run_id(name), {})
+
     async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
         """See `RunStore.read_table`."""
         with self._turn:
-            table = self._tables.get(check_run_id(name), {})
+            table = self._unexpired_table(name)
             return table.get("", b""), [table.get(field) for field in fields]
 
-    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes], ttl_s: int = 0) -> bool:
         """See `RunStore.write_table`."""
         with self._turn:
-            found = self._tables.get(check_run_id(name), {}).get("", b"")
+            found = self._unexpired_table(name).get("", b"")
             if found == expected:
                 self._tables.setdefault(name, {}).update({**values, "": version})
+                self._table_expiries[name] = self.table.clock() + ttl_s if ttl_s else float("inf")
             return found in (expected, version)
 
     async def delete_table(self, name: str) -> None:
         """See `RunStore.delete_table`."""
         with self._turn:
             self._tables.pop(check_run_id(name), None)
+            self._table_expiries.pop(name, None)
 
     async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None:
         self._saved.setdefault(task_id, []).append((step_index, text))

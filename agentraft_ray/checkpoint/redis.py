@@ -639,16 +639,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     # --- tables --------------------------------------------------------------------------------------------------------------
 
+    @property
+    def history_s(self) -> int:
+        """See `RunStore.history_s`."""
+        return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
+
     async def read_table(self, name: str, fields: Sequence[str]) -> tuple[bytes, list[bytes | None]]:
         """See `RunStore.read_table`."""
         key = self.keys.table(check_run_id(name))
         version, *values = await self._calls.read(lambda client: client.hmget(key, ["", *fields]), key)
         return version or b"", values
 
-    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes]) -> bool:
+    async def write_table(self, name: str, expected: bytes, version: bytes, values: Mapping[str, bytes], ttl_s: int = 0) -> bool:
         """See `RunStore.write_table`."""
         here = await self._calls.here()
-        fields = (expected, version, *frame_list([part for field, value in values.items() for part in (field.encode(), value)]))
+        pairs = frame_list([part for field, value in values.items() for part in (field.encode(), value)])
+        fields = (expected, version, b"%d" % ttl_s, *pairs)
         reply = await here.writer.submit(one_write(Op.SWAP, check_run_id(name), fields, (self.keys.table(name),)))
         if isinstance(reply, list):
             raise refused(f"table {name}", reply, self._calls.shown_url)

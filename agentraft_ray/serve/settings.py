@@ -10,10 +10,10 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 from pydantic_settings import SettingsConfigDict
 
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray.cluster._pipeline_references import budget_of
+from agentraft_ray.cluster._pipeline_references import with_settings
 from agentraft_ray.cluster._settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import OnBreakerOpen, OnUndecided, RetryPolicy
+from agentraft_ray.limits import OnBreakerOpen, OnUndecided, Price, RateLimit
 from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
 
 __all__ = ["PipelineSettings", "ServeSettings", "is_loopback", "refuse_open_door", "reject_settings", "tokens_of", "with_token"]
@@ -35,20 +35,13 @@ class PipelineSettings(BaseModel):
     require_model: bool = False
     keep_rejected: bool = False
     budget: dict[str, float] = {}
+    prices: dict[str, Price] = {}
+    rate_limits: dict[str, RateLimit] = {}
 
-    def run_settings(self) -> RunSettings:
-        """As `wrap` has them. Raises InvalidConfig."""
-        return RunSettings(
-            retry=RetryPolicy(max_retries=self.max_retries),
-            failure_threshold=self.failure_threshold,
-            cooldown_seconds=self.cooldown_seconds,
-            on_breaker_open=self.on_breaker_open,
-            outage_timeout_s=self.outage_timeout_s,
-            on_undecided=self.on_undecided,
-            budget=budget_of(self.budget),
-            require_model=self.require_model,
-            keep_rejected=self.keep_rejected,
-        )
+    def run_settings(self, base: RunSettings | None = None) -> RunSettings:
+        """Return `base`, or the defaults of `wrap`, with the settings that are given here. Raises InvalidConfig."""
+        given = {name: getattr(self, name) for name in self.model_fields_set - {"path", "verifier"}}
+        return with_settings(base or RunSettings(), given)
 
 
 class ServeSettings(LayeredSettings):

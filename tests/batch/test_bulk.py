@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
+from agentraft_ray._runtime.commands import cancel_command, push
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
@@ -237,3 +238,38 @@ async def test_cancel_stops_a_running_batch() -> None:
         assert await coordinator.client.batch("tickets").cancel(by="ann") == 5
         assert (await running).cancelled == 5
     assert len(entered) == 2
+
+
+@pytest.mark.parametrize("cancelled", ["origin", "fork", "both", "both at once"])
+async def test_shared_child_is_cancelled_with_its_last_parent(cancelled: str) -> None:
+    shop = Shop()
+    child = Pipeline(shop.steps(needs_approval=True), "child")
+
+    async def parent(ctx: StepContext) -> str:
+        await ctx.run(child, Task("Refund"))
+        return "done"
+
+    async with coordinator_of(Step("parent", parent)) as coordinator:
+        client = coordinator.client
+        await coordinator.run(Task("Answer", id="origin"))
+        await client.fork("origin", "parent", new_id="fork")
+        await coordinator.resume("fork")
+        [wait] = (await client.view("fork")).child_waits
+        if cancelled == "both at once":
+            await push(client.logs, "fork", cancel_command())
+        for run_id in {"both": ["origin", "fork"], "both at once": ["origin"]}.get(cancelled, [cancelled]):
+            await client.cancel(run_id)
+        assert await client.has_ended(wait.run_id) == cancelled.startswith("both")
+        if not cancelled.startswith("both"):
+            await client.approve(wait.run_id, wait.step)
+            assert (await coordinator.resume("fork" if cancelled == "origin" else "origin")).success
+    assert shop.refunds.total() == 1
+
+
+async def test_retry_by_cause_selects_waiting_rows() -> None:
+    shop = Shop()
+    async with coordinator_of(*shop.steps(needs_approval=True)) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        await batch.retry(cause="approval:reply")
+    assert (shop.count("reply"), shop.refunds.total()) == (2, 1)

@@ -10,7 +10,7 @@ import json
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import pandas as pd
 import pyarrow as pa
@@ -213,3 +213,63 @@ async def test_numeric_ids_are_exact() -> None:
 async def test_repeated_arrow_column_is_rejected() -> None:
     with pytest.raises(InvalidConfig, match="must be unique"):
         await outputs_of(pa.table([[1], [2], [3]], names=["id", "amount", "amount"]))
+
+
+@pytest.mark.parametrize("output", ["in", "in/out.jsonl", "in/results/", "link/out.csv"])
+async def test_output_inside_the_input_is_rejected(tmp_path: Path, output: str) -> None:
+    shop = Shop()
+    (tmp_path / "in").mkdir()
+    (tmp_path / "link").symlink_to(tmp_path / "in")
+    (tmp_path / "in" / "rows.jsonl").write_text('{"id": 1}')
+    async with coordinator_of(*shop.steps()) as coordinator:
+        batch = batch_of(coordinator, tmp_path / "in", id_column=None)
+        with pytest.raises(InvalidConfig, match="outside the input"):
+            await batch.run(output=f"{tmp_path}/{output}")
+        assert not shop.calls
+        await batch.run(output=tmp_path / "in" / "_results.jsonl")  # not read, because of its name
+        with pytest.raises(InvalidConfig, match="outside the input"):
+            await batch.export(f"{tmp_path}/{output}")
+
+
+async def test_export_does_not_replace_a_part_that_is_the_input(tmp_path: Path) -> None:
+    pq.write_table(pa.Table.from_pylist(tickets(1)), tmp_path / "part-00001.parquet")
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        with pytest.raises(InvalidConfig, match="outside the input"):
+            await batch_of(coordinator, tmp_path / "part-00001.parquet").run(output=tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [("rows.parquet", b"id\n1"), ("rows.parquet", b""), ("rows.csv.gz", b"id\n1"), ("rows.csv.gz", gzip.compress(b"id\n1\n")[:-9])],
+    ids=["not parquet", "empty", "not gzip", "truncated"],
+)
+async def test_damaged_file_is_named(tmp_path: Path, name: str, data: bytes) -> None:
+    (tmp_path / name).write_bytes(data)
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        with pytest.raises(InvalidConfig, match=name):
+            await batch_of(coordinator, tmp_path).run()
+
+
+class Span(NamedTuple):
+    start: int
+    end: int
+
+
+class Reversed(NamedTuple):
+    end: int
+    start: int
+
+
+async def test_named_tuple_must_keep_the_order_of_the_columns() -> None:
+    def span(_: StepContext) -> Span:
+        return Span(start=1, end=2)
+
+    def reversed_span(_: StepContext) -> Reversed:
+        return Reversed(start=1, end=2)
+
+    async with coordinator_of(Step("find", span)) as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        await batch.run()
+        with pytest.raises(InvalidConfig, match="same order"):
+            await batch.retry(ids=[0], pipeline=Pipeline([Step("find", reversed_span)], "shop"))
+        assert (await batch.to_arrow())["output_start"].to_pylist() == [1]

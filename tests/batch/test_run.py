@@ -16,6 +16,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Limits, Step, StepContext, Task
 from agentraft_ray.batch import BatchStatus
+from agentraft_ray.batch._table import batch_names
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted, RunExpired, StoreUnavailable
@@ -327,3 +328,41 @@ async def test_blocking_methods_work_inside_an_event_loop(tmp_path: Path) -> Non
     batch = coordinator.batch(iter(tickets(3)), name="tickets", id_column="id", goal="Answer")
     assert batch.run(output=tmp_path / "out.jsonl").succeeded == 3
     assert len((tmp_path / "out.jsonl").read_text().splitlines()) == 3
+
+
+async def test_duplicate_id_in_another_block_never_gets_the_output_of_the_first() -> None:
+    is_open = asyncio.Event()
+
+    async def echo(ctx: StepContext) -> str:
+        await is_open.wait()
+        return str(ctx.task.inputs["text"])
+
+    async with coordinator_of(Step("echo", echo)) as coordinator, asyncio.timeout(60):
+        batch, blocks = batch_of(coordinator, None, max_concurrency=1), list[asyncio.Task[Any]]()
+        await batch.process([])
+        for text in ("first", "second"):  # the first "same" still waits for a slot when the second arrives
+            rows = [{"id": text, "text": text}, {"id": "same", "text": text}]
+            blocks.append(asyncio.create_task(batch.process(rows)))
+            while not await batch.rows(ids=[text]):
+                await asyncio.sleep(0.005)
+        is_open.set()
+        results = [(await block).to_pylist()[1] for block in blocks]
+    assert [(row["cause"], row["output"]) for row in results] == [("DuplicateId", None), (None, "second")]
+
+
+async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
+    now = 0.0
+    store = InMemoryCheckpointStore(limits=Limits(retention_s=10, idempotency_ttl_s=100), clock=lambda: now)
+    async with coordinator_of(*Shop().steps(needs_approval=True), store=store) as coordinator:
+        ended, waiting, retried = (batch_of(coordinator, tickets(1), name=name) for name in ("ended", "waiting", "retried"))
+        for batch in (ended, waiting, retried):
+            await batch.run()
+        await ended.cancel()
+        await retried.cancel()
+        await retried.retry(status="cancelled")
+        now = 99
+        assert (await ended.status()).cancelled == 1
+        now = 101
+        assert [status.name for status in await coordinator.client.batches()] == ["retried", "waiting"]
+        await batch_of(coordinator, [], name="new").run()
+        assert await batch_names(coordinator.client.logs) == ["waiting", "retried", "new"]

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Price, RateLimit, wrap
+from agentraft_ray import Budget, Price, RateLimit, wrap
 from agentraft_ray._cli import batch as commands
 from tests.cli.conftest import Said
 
@@ -38,6 +38,7 @@ async def ship(ctx) -> str:
     return f"shipped {ctx.task.id}"
 
 pipeline = Pipeline([Step("ship", ship)], name="orders")
+twin = Pipeline([Step("ship", ship)], name="orders")
 other = Pipeline([Step("ship", lambda ctx: "by air", version="2")], name="orders")
 """
 
@@ -95,7 +96,60 @@ def test_batch_of_a_script_keeps_its_verifier_and_limits(agentraft: Agentraft, p
     agentraft("batch", "run", "orders:other", "--name", "g", "--max-retries", "1")
     for _, verifier, settings in used:
         assert (verifier, settings.rate_limits, settings.prices) == ("more:lenient", limits["rate_limits"], limits["prices"])
-    assert [settings.keep_rejected for _, _, settings in used] == [True, False]
+    assert [(settings.keep_rejected, settings.retry.max_retries) for _, _, settings in used] == [(True, 2), (True, 1)]
+
+
+def test_batch_keeps_its_own_settings(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    agentraft(*run_command(project, "h", 1), "--row-budget", "tokens=500")
+    agentraft("run", "orders:twin", "--goal", "Ship")  # records another path and settings under the same fingerprint
+    used, find = [], commands._Job._definition
+    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    agentraft("batch", "retry", "h")
+    agentraft("batch", "retry", "h", "--max-retries", "0")
+    assert {path for path, _, _ in used} == {"orders:pipeline"}
+    assert [(settings.budget, settings.retry.max_retries) for _, _, settings in used] == [(Budget(tokens=500), 2), (Budget(tokens=500), 0)]
+
+
+def test_rate_limits_and_prices_from_file_and_options(agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (project / "limits.toml").write_text(
+        '[serve.pipelines.orders]\npath = "orders:pipeline"\n'
+        'rate_limits.openai = { requests_per_minute = 60, max_concurrency = 2 }\nprices."model-1.5" = { input = 1, output = 2 }\n'
+    )
+    used, find = [], commands._Job._definition
+    monkeypatch.setattr(commands._Job, "_definition", lambda *args: used.append(find(*args)) or used[-1])
+    monkeypatch.setenv("AGENTRAFT_CONFIG", "limits.toml")
+    command = run_command(project, "i", 1, "orders")
+    agentraft(*command, "--rate-limit", "openai.requests_per_minute=600", "--price", "model-1.5.output=2.5")
+    agentraft("batch", "retry", "i", "--rate-limit", "search.max_concurrency=1")
+    openai = {"openai": RateLimit(requests_per_minute=600, max_concurrency=2)}
+    assert [settings.rate_limits for _, _, settings in used] == [openai, openai | {"search": RateLimit(max_concurrency=1)}]
+    assert used[1][2].prices == {"model-1.5": Price(1, 2.5)}
+    for option, value in [
+        ("--rate-limit", "openai=600"),
+        ("--rate-limit", "openai.rpm=600"),
+        ("--rate-limit", "openai.max_concurrency=many"),
+        ("--rate-limit", "openai.max_concurrency=0"),
+        ("--rate-limit", "OpenAI.max_concurrency=1"),
+        ("--price", "other.input=1"),
+        ("--budget", "reserve_usd=1"),
+        ("--row-budget", "usd=nan"),
+    ]:
+        assert "must" in agentraft(*command, option, value, code=2).err
+    (project / "limits.toml").write_text(
+        '[serve.pipelines.orders]\npath = "orders:pipeline"\nrate_limits.openai = { max_concurrency = 1, rpm = 6 }'
+    )
+    assert "rpm" in agentraft(*command, code=2).err
+
+
+def test_output_must_not_become_input(agentraft: Agentraft, project: Path) -> None:
+    assert "outside the input" in agentraft(*run_command(project, "j", 1), "-o", "./j.csv", code=2).err
+    assert (project / "j.csv").read_text() == "order\nj0\n"
+
+
+def test_retry_by_cause_selects_waiting_rows(agentraft: Agentraft, project: Path) -> None:
+    agentraft(*run_command(project, "k", 1, "more:gated"), code=3)
+    agentraft("batch", "retry", "k", "--cause", "approval:publish", code=3)
+    assert agentraft("batch", "rows", "k", "--json").document["rows"][0]["attempts"] == 3
 
 
 def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
@@ -124,7 +178,7 @@ def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: 
     assert "must end in" in agentraft(*command, "-o", "d.xlsx", code=2).err
     assert "'nothing'" in agentraft(*command, "--id-column", "nothing", code=2).err
     assert "tokens or usd" in agentraft(*command, "--budget", "attempts=3", code=2).err
-    assert "cannot be read or written" in agentraft(*command, "-o", "d.csv/out.csv", code=1).err
+    assert "cannot be read or written" in agentraft(*command, "-o", "orders.py/out.csv", code=1).err
 
 
 def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:

@@ -89,6 +89,8 @@ def test_a_cluster_is_kept_up_found_used_and_ended_by_commands(place: Path) -> N
         assert "set RAY_AUTH_MODE=token" in rejected.stderr.splitlines()[-1]
         assert any(name.startswith("default/worker") for name in call(place, "cluster", "status")["actors"])
         assert call(place, "run", "tiny:say", "--goal", "hello", "--id", "one", "--cluster")["output"] == "hello"
+        (place / "rows.csv").write_text("goal\nfirst\nsecond\n")
+        assert call(place, "batch", "run", "tiny:say", "rows.csv", "--name", "b", "--cluster", "-o", "out.jsonl")["succeeded"] == 2
         assert call(place, "cluster", "up", code=2) is None, "there is one already"
         if find_spec("uvicorn") is not None:
             served(place, "two")

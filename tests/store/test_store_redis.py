@@ -299,6 +299,16 @@ async def test_what_is_wrong_with_one_run_is_a_value_among_many(server: TestServ
 # --- time, loops, load -----------------------------------------------------------------------------------------------------
 
 
+async def test_last_write_sets_the_expiry_of_a_table(server: TestServer) -> None:
+    store, name = RedisCheckpointStore(server.url, limits=Limits(retention_s=1, idempotency_ttl_s=600)), new_run_id()
+    with server.client() as client:
+        await store.write_table(name, b"", b"one", {"a": b""}, store.history_s)
+        assert 1 < client.ttl(store.keys.table(name)) <= 600
+        await store.write_table(name, b"one", b"two", {})
+        assert client.ttl(store.keys.table(name)) == -1
+    await store.close()
+
+
 async def test_a_finished_run_expires_to_its_tombstone_with_all_its_keys(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, prefix="brief", limits=Limits(retention_s=1, idempotency_ttl_s=60))
     pen = await admitted(store)
