@@ -13,7 +13,7 @@ from agentraft_ray._cli.output import FAILED, OK, Printer, count
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint import ArchiveReport, PruneReport
-    from agentraft_ray.client import AuditReport
+    from agentraft_ray.client import AuditReport, Client, RunSummary
     from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["archive", "audit", "prune"]
@@ -43,9 +43,10 @@ def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Pat
     """
     if (file is not None) + bool(run_ids) + is_all != 1 or (export is not None and len(run_ids) != 1):
         raise click.UsageError("name the runs to audit, or --all, or one --file; --export takes one run")
-    reports = asyncio.run(_audited(run_ids, is_all, export, file, place))
+    reports, unlisted = asyncio.run(_audited(run_ids, is_all, export, file, place))
+    is_sound = not unlisted and all(report.is_sound for report in reports)
     if printer.as_json:
-        printer.document({"reports": reports, "is_sound": all(report.is_sound for report in reports)})
+        printer.document({"reports": reports, "unlisted": unlisted, "is_sound": is_sound})
     else:
         for report in reports:
             _print_report(printer, report)
@@ -53,7 +54,9 @@ def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Pat
             printer.note(f"exported to {export}")
         bad = sum(not report.is_sound for report in reports)
         printer.line(f"{count(len(reports), 'log')} checked, " + (f"{bad} NOT SOUND" if bad else "all sound"))
-    return OK if all(report.is_sound for report in reports) else FAILED
+        if unlisted:
+            printer.line(f"{count(unlisted, 'archived run')} NOT FOUND. If the archive was moved, set AGENTRAFT_ARCHIVE to its location.")
+    return OK if is_sound else FAILED
 
 
 @click.command()
@@ -62,8 +65,9 @@ def audit(run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Pat
 @json_option
 @store_options
 def prune(older_than: float, dry_run: bool, printer: Printer, place: ClusterSettings) -> None:
-    """Remove the logs and outputs of finished runs. What has not finished is never touched; a tombstone keeps each id from being run
-    again by mistake.
+    """Remove the logs and outputs of finished runs, including archived runs.
+
+    Unfinished runs are not affected. A tombstone keeps each id from being run again by mistake.
 
     \b
     Examples:
@@ -111,25 +115,28 @@ def archive(older_than: float, printer: Printer, place: ClusterSettings) -> None
 
 async def _audited(
     run_ids: tuple[str, ...], is_all: bool, export: Path | None, file: Path | None, place: ClusterSettings
-) -> list[AuditReport]:
+) -> tuple[list[AuditReport], int]:
+    """Return the reports, and the number of runs that `--all` could not list."""
     if file is not None:
         from agentraft_ray.client import audit_file  # noqa: PLC0415
         from agentraft_ray.cluster._stores import cipher_of  # noqa: PLC0415
 
-        return [await audit_file(file.read_text(), cipher_of(place))]  # noqa: ASYNC240 - nothing else runs meanwhile
+        return [await audit_file(file.read_text(), cipher_of(place))], 0  # noqa: ASYNC240 - nothing else runs meanwhile
     async with client_of(place) as client:
-        wanted = list(run_ids)
-        if is_all:
-            after = None
-            while True:
-                page = await client.page(limit=500, after=after)
-                wanted += [run.run_id for run in page.runs]
-                after = page.next
-                if after is None:
-                    break
+        wanted, unlisted = await _all_runs(client) if is_all else (list(run_ids), 0)
         if export is not None:
             export.write_text(await client.export(wanted[0]))  # noqa: ASYNC240
-        return [await client.audit(run_id) for run_id in dict.fromkeys(wanted)]
+        return [await client.audit(run_id) for run_id in dict.fromkeys(wanted)], unlisted
+
+
+async def _all_runs(client: Client) -> tuple[list[str], int]:
+    """Return the ids of all runs, and the number of finished runs that lists skip because their archive files are missing."""
+    runs: list[RunSummary] = []
+    page = await client.page(limit=500)
+    while page.next is not None:
+        runs += page.runs
+        page = await client.page(limit=500, after=page.next)
+    return [run.run_id for run in (*runs, *page.runs)], await client.store.count_unlisted()
 
 
 def _print_report(printer: Printer, report: AuditReport) -> None:

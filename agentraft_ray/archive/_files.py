@@ -6,6 +6,7 @@ takes one request for each file and does not import pyarrow. Files are never cha
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import secrets
@@ -42,6 +43,7 @@ class IndexRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     committed: int | None
     last: bytes
     group: int
+    restored: bytes = b""
 
 
 class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -69,8 +71,8 @@ def encode_file(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:
 
 
 def _index_row(run: FinishedRun, group: int) -> IndexRow:
-    count, last = len(run.records), run.records[-1]
-    return IndexRow(run.finished_us, run.run_id, run.outcome, run.head, count, run.size_bytes, run.label, run.committed, last, group)
+    brief = (run.label, run.committed, run.records[-1])
+    return IndexRow(run.finished_us, run.run_id, run.outcome, run.head, len(run.records), run.size_bytes, *brief, group, run.restored)
 
 
 class ArchiveFiles:
@@ -92,7 +94,12 @@ class ArchiveFiles:
     def create(self, name: str, data: bytes, index: FileIndex) -> None:
         """Write a file. Names are unique, so an existing file is from an earlier try of the same request."""
         self.location.create(self._index_path(name), zlib.compress(msgspec.msgpack.encode(index), 1))
-        self.location.create(self._path(name), data)
+        try:
+            self.location.create(self._path(name), data)
+        except OSError as error:
+            if error.errno in {errno.ENOSPC, errno.EDQUOT} and not self.exists(name):  # after other errors the file may still appear
+                self.location.delete(self._index_path(name))
+            raise
 
     def exists(self, name: str) -> bool:
         """Return True if `create` has written both the index and the file."""

@@ -19,7 +19,11 @@ _LOG_COLUMNS = ["run_id", "records", "blobs"]
 
 
 class FinishedRun(NamedTuple):
-    """A finished run as its store keeps it. `finished_us` is the store's time in microseconds."""
+    """A finished run as its store keeps it.
+
+    `finished_us` is the store's time in microseconds. `restored` is the pointer from which the run was
+    last restored, or empty.
+    """
 
     run_id: str
     outcome: str
@@ -27,6 +31,7 @@ class FinishedRun(NamedTuple):
     head: bytes
     label: bytes
     committed: int | None
+    restored: bytes
     size_bytes: int
     records: Sequence[bytes]
     blobs: dict[bytes, bytes]

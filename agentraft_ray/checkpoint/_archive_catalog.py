@@ -59,9 +59,9 @@ if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) == 0 then redis.call('HSET', CAT
 """
 
 # ARGV: the entry; then for each row its run id, and '' if its tombstone points to the file, else '-' and its outcome.
+# A file that is no longer pending was published by another archiver, and may have been deleted since.
 _PUBLISH = f"""{_CHANGE}
-redis.call('HDEL', CATALOG, 'p:' .. NAME)
-if redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then return end
+if redis.call('HDEL', CATALOG, 'p:' .. NAME) == 0 or redis.call('HSETNX', CATALOG, 'f:' .. NAME, ARGV[4]) == 0 then return end
 local moved = {{}}
 for i = 5, #ARGV, 2 do
   if ARGV[i + 1] ~= '' then
@@ -74,7 +74,9 @@ for from = 1, #moved, 1000 do unlist(unpack(moved, from, math.min(from + 999, #m
 """
 
 # ARGV: run id, outcome, and 1 if the run returns to the index. Only the first call lists it: after that it may have been reopened.
+# A file without an entry was deleted after all its runs had left it.
 _WITHDRAW = f"""{_CHANGE}
+if redis.call('HEXISTS', CATALOG, 'f:' .. NAME) + redis.call('HEXISTS', CATALOG, 'p:' .. NAME) == 0 then return {{0, false}} end
 local is_new, count = withdraw(ARGV[4], ARGV[5])
 if is_new and ARGV[6] == '1' then list_finished({{{{ARGV[4], next_score(), ARGV[5], EXPIRES_MS}}}}) end
 return {{count, redis.call('HGET', CATALOG, 'f:' .. NAME)}}

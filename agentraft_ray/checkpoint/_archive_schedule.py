@@ -174,8 +174,15 @@ class ArchiveSchedule:
         except StoreError as error:  # the runs report an outage of the store
             _log.debug("The backlog of the archive is unknown: %s", error)
             return
-        if backlog.is_due(self._max_wait_s) and not self._defers(survey):
-            await self._write(0.0 if backlog.is_urgent else min(_MIN_AGE_S, self._max_wait_s))
+        try:
+            if backlog.is_due(self._max_wait_s) and not self._defers(survey):
+                await self._write(0.0 if backlog.is_urgent else min(_MIN_AGE_S, self._max_wait_s))
+        except (OSError, StoreError):
+            await self._clean()  # a full archive needs the space
+            raise
+        await self._clean()
+
+    async def _clean(self) -> None:
         if time.monotonic() >= self._clean_at:
             self._clean_at = time.monotonic() + _CLEANUP_S
             await self._archiver.delete_expired()

@@ -138,7 +138,12 @@ class ArchivedRuns:
 
     async def restore(self, run_id: str, pointer: ArchivePointer) -> None:
         """Copy a run back to the server, unless it has left this place meanwhile. Raises StoreFull."""
-        row, records, blobs = await self.run(lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer)))
+        try:
+            row, records, blobs = await self.run(lambda: (self._row(pointer), self.records(pointer), self.blobs(pointer)))
+        except ArchiveFileMissing:
+            if await self.pointer(run_id) == pointer:
+                raise
+            return
         await self.catalog.withdraw(pointer.file, run_id, row.outcome, to_index=True)
         flat = [part for blob in blobs.items() for part in blob]
         fields = (pointer.encode(), row.label, b"%d" % (row.committed or 0), *frame_list(records), *frame_list(flat))
@@ -158,6 +163,17 @@ class ArchivedRuns:
                 archived = await self.run(self._list, file, part, count, before)
                 found = sorted((dict(found) | dict(archived)).items(), reverse=True)[:count]
         return found
+
+    async def count_missing(self) -> int:
+        """Return the number of runs whose files are missing."""
+        missing = set()
+        for file, _ in (await self.catalog.survey()).published():
+            try:
+                await self.run(self.index, file.name)
+            except ArchiveFileMissing:
+                missing.add(file.name)
+        survey = await self.catalog.survey()  # without the files that have expired meanwhile
+        return sum(file.counts["finished"] for file, _ in survey.published() if file.name in missing)
 
     def _list(self, file: CatalogFile, part: RunPart, count: int, before: RunPlace | None) -> list[Listed]:
         try:

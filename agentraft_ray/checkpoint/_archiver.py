@@ -45,6 +45,7 @@ _MAX_FILE_RUNS = 10_000
 _CHUNK_RUNS = 500  # in one round trip
 _CHUNK_BYTES = 4 * 1024 * 1024
 _PAGE_RECORDS = 5_000
+_OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60  # how much longer than its retention a run may be kept, to share a file
 
 # KEYS: the lock. ARGV: token, milliseconds (0 releases it). DEL comes first, so that a full server accepts the SET.
 _LOCK = """
@@ -64,6 +65,10 @@ class _Candidate(NamedTuple):
 class _Exported(NamedTuple):
     run: FinishedRun
     retention_s: float
+
+    @property
+    def expires_s(self) -> float:
+        return self.run.finished_us / 1_000_000 + self.retention_s
 
 
 class Archiver:
@@ -123,9 +128,7 @@ class Archiver:
         strays: list[_Candidate] = []
         async for candidates in self._backlog(math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays):
             exported = [one for chunk in _chunks(candidates) for one in await self._export(chunk)]
-            written += [
-                await self._write(list(group)) for _, group in itertools.groupby(sorted(exported, key=_retention_class), _retention_class)
-            ]
+            written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
             if not goes_on():
                 break
@@ -179,7 +182,7 @@ class Archiver:
             pipeline = client.pipeline(transaction=False)
             for place, meta in candidates:
                 keys = self._keys.run(place.run_id)
-                pipeline.hmget(keys.meta, ("label", "committed")).pttl(keys.meta).hgetall(keys.blobs)
+                pipeline.hmget(keys.meta, ("label", "committed", "restored")).pttl(keys.meta).hgetall(keys.blobs)
                 for start in range(0, meta.index, _PAGE_RECORDS):
                     pipeline.lrange(keys.log, start, min(start + _PAGE_RECORDS, meta.index) - 1)
             return list(await pipeline.execute())
@@ -187,13 +190,12 @@ class Archiver:
         seconds, micros = await self._calls.read(lambda client: client.time(), "")
         replies, found = iter(await self._calls.read(ask, "")), []
         for place, meta in candidates:
-            (label, committed), ttl_ms, blobs = itertools.islice(replies, 3)
+            (label, committed, restored), ttl_ms, blobs = itertools.islice(replies, 3)
             records = [record for _ in range(0, meta.index, _PAGE_RECORDS) for record in next(replies)]
             size = sum(map(len, records)) + sum(map(len, blobs.values()))
             if ttl_ms > 0 and (len(records), size) == (meta.index, meta.size_bytes):
-                run = FinishedRun(
-                    place.run_id, meta.outcome, place.number, meta.head, label or b"", committed and int(committed), size, records, blobs
-                )
+                fields = (label or b"", committed and int(committed), restored or b"")
+                run = FinishedRun(place.run_id, meta.outcome, place.number, meta.head, *fields, size, records, blobs)
                 retention_s = seconds + (micros - place.number) / 1_000_000 + ttl_ms / 1000
                 found.append(_Exported(run, max(retention_s, self._settings.retention_s if self._settings.is_named else 1)))
         return found
@@ -203,7 +205,7 @@ class Archiver:
     async def _write(self, exported: Sequence[_Exported]) -> tuple[int, int]:
         """Move runs to a new file. Return the number of runs that moved, and the size of the file."""
         runs = [one.run for one in exported]
-        name = new_name(runs[0].finished_us, math.ceil(max(run.finished_us / 1_000_000 + retention_s for run, retention_s in exported)))
+        name = new_name(runs[0].finished_us, math.ceil(max(one.expires_s for one in exported)))
         outcomes = dict(Counter(run.outcome for run in runs))
         entry = FileEntry(self.files.location.url, self._settings.is_named, runs[0].finished_us, runs[-1].finished_us, outcomes)
         data, index = await _encode(runs)
@@ -217,7 +219,7 @@ class Archiver:
         await self._catalog.announce(name, entry)  # another archiver may have abandoned it
         expires_ms, run_ids = b"%d" % (expiry_of(name) * 1000), [row.run_id for row in rows]
         pointers = (ArchivePointer(name, number, row.record_count, row.size_bytes) for number, row in enumerate(rows))
-        items = [Op.ARCHIVE + frame((row.head, pointer.encode(), expires_ms)) for row, pointer in zip(rows, pointers, strict=True)]
+        items = [Op.ARCHIVE + frame((row.head, row.restored, at.encode(), expires_ms)) for row, at in zip(rows, pointers, strict=True)]
         writer = (await self._calls.here()).archive_writer
         replies = await writer.submit_all(Write(Op.ARCHIVE, run_ids, items, [self._keys.run(run_id) for run_id in run_ids]))
         for reply in replies:
@@ -231,9 +233,15 @@ class Archiver:
         assert file.entry is not None
         is_own = file.entry.url == self.files.location.url
         files = self.files if is_own else self._archived.files_at(file.entry.url)
-        if await runtime_threads.run(files.exists, file.name):
-            await self._complete(file.name, file.entry, (await runtime_threads.run(files.index, file.name)).rows)
-        elif is_own:  # a directory of another machine may have the file
+        try:
+            index = await runtime_threads.run(lambda: files.index(file.name) if files.exists(file.name) else None)
+        except OSError:
+            if is_own:
+                raise
+            return  # a location that was replaced because it failed must not block the new one
+        if index is not None:
+            await self._complete(file.name, file.entry, index.rows)
+        elif is_own and not file.entry.is_written:  # otherwise another machine or an unmounted volume may have the file
             await self._catalog.abandon(file.name, file.entry)
 
     async def _restore(self, strays: Sequence[_Candidate]) -> None:
@@ -271,9 +279,17 @@ class Archiver:
         return False
 
 
-def _retention_class(exported: _Exported) -> int:
-    """Return a key that keeps runs with very different retentions in separate files."""
-    return round(math.log2(exported.retention_s))
+def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
+    """Split runs into files, each oldest first. A file expires with its last run, so its runs must expire at similar times."""
+    groups: list[list[_Exported]] = []
+    deadline_s = -math.inf
+    for one in sorted(exported, key=lambda one: one.expires_s):
+        if one.expires_s > deadline_s:
+            groups.append([])
+            deadline_s = math.inf
+        groups[-1].append(one)
+        deadline_s = min(deadline_s, one.expires_s + max(_MIN_OVERSTAY_S, _OVERSTAY_SHARE * one.retention_s))
+    return [sorted(group, key=lambda one: (one.run.finished_us, one.run.run_id)) for group in groups]
 
 
 def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:

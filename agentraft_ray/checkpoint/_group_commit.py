@@ -212,9 +212,9 @@ class GroupCommit:
         self._moves += (move, run_id)
         self._wake()
 
-    def note_end(self, move: str, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
-        """Queue the move "finish" or "keep" of a run whose log expires in `ttl_ms`, by default after the retention."""
-        self.note(f"{move} {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
+    def note_end(self, run_id: str, outcome: str, ttl_ms: int | None = None) -> None:
+        """Queue the move "finish" of a run whose log expires in `ttl_ms`, by default after the retention."""
+        self.note(f"finish {self._settings[0] if ttl_ms is None else ttl_ms} {outcome}", run_id)
 
     async def indexed(self) -> None:
         """Wait until all entries so far are in the index. Waits for what is on its way to the server, and for no write after that."""

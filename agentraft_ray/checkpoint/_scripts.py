@@ -116,7 +116,7 @@ end
 
 -- Each entry is {run id, score, outcome, expiry}. The keys expire with their last entry.
 local function list_finished(entries)
-  local runs, scores, expiries, keys = {}, {}, {}, {[FINISHED] = true, [EXPIRY] = true}
+  local runs, scores, expiries = {}, {}, {}
   for i, entry in ipairs(entries) do
     runs[i], scores[2 * i - 1], scores[2 * i], expiries[2 * i - 1], expiries[2 * i] = entry[1], entry[2], entry[1], entry[4], entry[1]
   end
@@ -129,12 +129,13 @@ local function list_finished(entries)
   redis.pcall('ZADD', EXPIRY, unpack(expiries))
   for _, entry in ipairs(entries) do
     local key = entry[3] == 'failed' and FAILED or entry[3] == 'cancelled' and CANCELLED
-    if key then keys[key] = redis.pcall('ZADD', key, entry[2], entry[1]) end
+    if key then redis.pcall('ZADD', key, entry[2], entry[1]) end
   end
   redis.pcall('ZREM', OPEN, unpack(runs))
   unlist_expired()
   local last = redis.pcall('ZRANGE', EXPIRY, -1, -1, 'WITHSCORES')[2]
-  for key in pairs(last and keys or {}) do redis.pcall('PEXPIREAT', key, string.format('%d', last + 1)) end
+  if not last then return end
+  for _, key in ipairs({FINISHED, EXPIRY, FAILED, CANCELLED}) do redis.pcall('PEXPIREAT', key, string.format('%d', last + 1)) end
 end
 """
 
@@ -162,7 +163,8 @@ return found
 # An entry that is younger than the grace may belong to an admission under way, so it is not swept, and a repeated admission
 # renews an older one for the same reason. "finish" is for a run that was open until now, so that an entry from before belongs to an
 # earlier run of its id; "keep" is for one that was finished when it was admitted again, and stays where it is; "reopen" is for one that
-# is tried again after its end. "finish" and "keep" are followed by the milliseconds until the log expires, and the outcome.
+# is tried again after its end. "finish" is followed by the milliseconds until the log expires, and the outcome. "keep" never lists a
+# run, because the run may have been archived meanwhile.
 INDEX = f"""{INDEX_FUNCTIONS}
 local GRACE, entries = tonumber(ARGV[1]), {{}}
 
@@ -177,9 +179,11 @@ for i = 2, #ARGV, 2 do
   local score, since = next_score(), redis.call('ZSCORE', OPEN, run)
   if how == 'open' then
     if not since or now - since > GRACE then redis.call('ZADD', OPEN, score, run) end
-  elseif how == 'finish' or how == 'keep' then
+  elseif how == 'keep' then
+    if redis.call('ZSCORE', FINISHED, run) then redis.call('ZREM', OPEN, run) end
+  elseif how == 'finish' then
     local ended = redis.call('ZSCORE', FINISHED, run)
-    local is_earlier = how == 'finish' and since and ended and tonumber(ended) < tonumber(since)
+    local is_earlier = since and ended and tonumber(ended) < tonumber(since)
     if not ended or is_earlier then
       entries[#entries + 1] = {{run, score, outcome, ms_from_now(ttl_ms)}}
     else
@@ -209,7 +213,7 @@ return 1
 #   PUSH   command id, body, nonce       the nonce tells our own retry from another command with the same id
 #   DELETE the pointer of an archived run, or ''
 #   META   nothing
-#   ARCHIVE head, pointer, expiry of the file (ms)    1 = the tombstone has this pointer now; 0 = the run has changed
+#   ARCHIVE head, `restored`, pointer, expiry of the file (ms)    1 = the tombstone has this pointer now; 0 = the run has changed
 #   RESTORE pointer, label, committed steps, records, blobs
 #   PUT    name, data
 #   SWAP   expected version, new version, seconds to live or 0, list of field, value ...; its one key is the table, whose field ''
@@ -344,11 +348,11 @@ local function finish(at, outcome, head, token, append_id, has_more)
 end
 
 local function reopen(at)
+  redis.call('DEL', KEYS[at + 2], KEYS[at + 4])  -- first, or a full server would reject only the change of the index
   if HAS_INDEX then
     list_ended()
     if type(try('ZADD', OPEN, next_score(), run_id(at))) == 'number' then unlist(run_id(at)) end
   end
-  redis.call('DEL', KEYS[at + 2], KEYS[at + 4])
   for _, k in ipairs({at, at + 1, at + 3, at + 5}) do redis.call('PERSIST', KEYS[k]) end
 end
 
@@ -487,15 +491,15 @@ local function delete()
   return tonumber(m[2])
 end
 
--- A restored run rejects the file that it came from: that file may be deleted.
+-- A restored run rejects every file that was written before its restoration, because such a file may be deleted.
 local function archive()
-  local at, head, pointer, ends = take_keys(6), take(), take(), take()
+  local at, head, restored, pointer, ends = take_keys(6), take(), take(), take(), take()
   local m = try('HMGET', KEYS[at], 'admission', 'outcome', 'head', 'token', 'last', 'status', 'restored')
   if not m[1] then
     local stone = read_tombstone(at)
     return stone and stone.pointer == pointer and 1 or 0
   end
-  if m[6] ~= 'finished' or m[3] ~= head or m[7] == pointer or foreign_among(at) then return 0 end
+  if m[6] ~= 'finished' or m[3] ~= head or (m[7] or '') ~= restored or foreign_among(at) then return 0 end
   call('UNLINK', KEYS[at + 1], KEYS[at + 3], KEYS[at + 4], KEYS[at + 5], KEYS[at])
   write_tombstone(at, {admission = m[1], outcome = m[2], head = head, token = m[4], last = m[5]}, pointer, ends)
   return 1
@@ -552,8 +556,10 @@ REVOKED = b"revoked"
 """The value of a lease that was revoked; "1" for others."""
 
 # KEYS: lease. ARGV: milliseconds. 0: it was revoked.
+# DEL comes first, so that a full server accepts the SET. Only processes with a lease archive runs, which frees memory.
 RENEW = """
 if redis.call('GET', KEYS[1]) == 'revoked' then return 0 end
+redis.call('DEL', KEYS[1])
 redis.call('SET', KEYS[1], '1', 'PX', ARGV[1])
 return 1
 """

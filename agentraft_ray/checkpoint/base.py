@@ -442,6 +442,10 @@ class RunStore(ABC):
     async def count_finished(self) -> dict[RunPart, int]:
         """Return the number of runs in the parts "finished", "failed" and "cancelled", without reading the runs."""
 
+    async def count_unlisted(self) -> int:
+        """Return the number of finished runs that lists skip, because their archive files are missing."""
+        return 0
+
     @abstractmethod
     async def delete_run(self, run_id: str) -> int:
         """Remove a finished run's log and blobs but its tombstone; the bytes freed. Raises StoreError if it is not finished."""

@@ -67,7 +67,7 @@ from agentraft_ray.checkpoint.base import (
 )
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.memory import inbox_full
-from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
+from agentraft_ray.errors import ArchiveFileMissing, ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.extras import require_extra
 from agentraft_ray.limits import Limits
 
@@ -163,7 +163,7 @@ class RunIndex:
             lambda client: client.pipeline(transaction=False).hget(key, "outcome").pttl(key).execute(), key
         )
         if ttl_ms > 0:
-            here.writer.note_end("finish", run_id, (outcome or b"").decode(), ttl_ms)
+            here.writer.note_end(run_id, (outcome or b"").decode(), ttl_ms)
 
     async def fields(self, run_ids: Sequence[str], names: Sequence[str]) -> list[list[bytes | None]]:
         """Return fields of the runs' meta hashes. The list of a key with a foreign type is empty."""
@@ -300,7 +300,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if answer.meta.expired:
             here.writer.note("drop", run_id)
         elif answer.meta.status == "finished" and answer.meta.archived is None:
-            here.writer.note_end("keep", run_id, answer.meta.outcome)
+            here.writer.note("keep", run_id)
         return answer
 
     async def append(self, entry: AppendEntry) -> Answer:
@@ -355,7 +355,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if here.connections.is_cluster:  # elsewhere the script has moved them in the index
             for entry, reply in zip(entries, replies, strict=True):
                 if reply == 1 and entry.status == "finished":
-                    here.writer.note_end("finish", entry.run_id, entry.outcome)
+                    here.writer.note_end(entry.run_id, entry.outcome)
                 elif reply == 1 and entry.reopens:
                     here.writer.note("reopen", entry.run_id)
         url = self._calls.shown_url
@@ -497,17 +497,27 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         return found
 
     async def _read(self, run_id: str, key: str, on_server: Callable[[Any], Awaitable[T]], in_archive: Callable[[ArchivePointer], T]) -> T:
-        """Read from the server, or else from the archive. Without a pointer, read again: the run may have been restored meanwhile."""
-        if found := await self._calls.read(on_server, key):
-            return found
-        pointer = await self._archived.pointer(run_id)
-        return await (self._calls.read(on_server, key) if pointer is None else self._archived.run(in_archive, pointer))
+        """Read from the server, or else from the archive. Meanwhile the run may be restored, and its file deleted."""
+        while not (found := await self._calls.read(on_server, key)):
+            if (pointer := await self._archived.pointer(run_id)) is None:
+                return await self._calls.read(on_server, key)
+            try:
+                return await self._archived.run(in_archive, pointer)
+            except ArchiveFileMissing:
+                if await self._archived.pointer(run_id) == pointer:
+                    raise
+        return found
 
     def _read_blocking(self, run_id: str, key: str, on_server: Callable[[Any], T], in_archive: Callable[[ArchivePointer], T]) -> T:
-        if found := self._calls.read_blocking(on_server, key):
-            return found
-        pointer = self._archived.pointer_blocking(run_id)
-        return self._calls.read_blocking(on_server, key) if pointer is None else in_archive(pointer)
+        while not (found := self._calls.read_blocking(on_server, key)):
+            if (pointer := self._archived.pointer_blocking(run_id)) is None:
+                return self._calls.read_blocking(on_server, key)
+            try:
+                return in_archive(pointer)
+            except ArchiveFileMissing:
+                if self._archived.pointer_blocking(run_id) == pointer:
+                    raise
+        return found
 
     async def inbox(self, run_id: str) -> list[Command]:
         """See `RunStore.inbox`."""
@@ -584,6 +594,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """See `RunStore.count_finished`."""
         await self._index.indexed()
         return (await self._archived.catalog.survey()).counts()
+
+    async def count_unlisted(self) -> int:
+        """See `RunStore.count_unlisted`."""
+        return await self._archived.count_missing()
 
     # --- leases --------------------------------------------------------------------------------------------------------------
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import shutil
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -12,10 +13,13 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray._locations import _Directory
 from agentraft_ray.archive import open_dataset
-from agentraft_ray.archive._files import ArchiveFiles
+from agentraft_ray.archive._files import ArchiveFiles, expiry_of
 from agentraft_ray.checkpoint._archive_catalog import Catalog
+from agentraft_ray.checkpoint._archived_runs import ArchivedRuns
 from agentraft_ray.checkpoint._archiver import Archiver
+from agentraft_ray.checkpoint._group_commit import GroupCommit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, RunFilter, audit_file
 from agentraft_ray.errors import ArchiveFileMissing, MissingExtra, RunExpired, RunIdConflict, StoreUnavailable
@@ -261,6 +265,138 @@ async def test_abandoned_file_is_found_if_its_writer_continues(open_store: Open,
     with pytest.raises(Crash):
         await store.archive_finished()
     assert (await Client(open_store(archive=None)).audit("good")).is_sound
+
+
+async def archive_again(store: RedisCheckpointStore, run_id: str) -> None:
+    """Move an archived run to a new file and delete its old one, without the archiver's lock."""
+    pointer = (await present(store, run_id)).archived
+    assert pointer is not None
+    await store._archived.restore(run_id, pointer)
+    await store._archiver.archive(0)
+    await store._archiver.delete_withdrawn()
+
+
+async def test_stalled_archiver_never_points_to_a_deleted_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    stalled, other = open_store(), open_store()
+    await finish(stalled, "good")
+
+    async def overtake() -> None:
+        await other._archiver.archive(0)
+        await archive_again(other, "good")
+        await other._archived.restore("good", (await present(other, "good")).archived)
+
+    before(monkeypatch, Archiver, "_complete", overtake)
+    await stalled.archive_finished()
+    reader = open_store()
+    assert (await listed(Client(reader)), await counts(reader)) == (["good"], (1, 0))
+    assert (await Client(reader).audit("good")).is_sound
+
+
+async def test_late_publication_of_a_deleted_file_is_ignored(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    stalled, other = open_store(), open_store()
+    await finish(stalled, "bad")
+
+    async def overtake() -> None:
+        await other._archiver.archive(0)
+        await Client(other).retry("bad")
+        async with coordinator(other) as runner:
+            await runner.resume("bad")
+        await other._archiver.delete_withdrawn()
+
+    before(monkeypatch, Catalog, "publish", overtake)
+    await stalled.archive_finished()
+    assert (await listed(Client(other)), await counts(other)) == (["bad"], (1, 0))
+
+
+async def test_retry_follows_a_run_to_its_next_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, other = open_store(), open_store()
+    await finish(store, "bad")
+    await store.archive_finished()
+
+    async def move() -> None:
+        await archive_again(other, "bad")
+        store._archived.clear_caches()
+
+    before(monkeypatch, ArchivedRuns, "restore", move)
+    await Client(store).retry("bad")
+    assert (await store.open_runs(), await counts(store)) == (["bad"], (0, 0))
+
+
+async def test_late_restoration_changes_no_totals(open_store: Open) -> None:
+    store, other = open_store(), open_store()
+    await finish(store, "bad")
+    await store.archive_finished()
+    pointer = (await present(store, "bad")).archived
+    await store.read("bad")  # which caches the file
+    await archive_again(other, "bad")
+    await store._archived.restore("bad", pointer)
+    assert (await listed(Client(store)), await counts(store)) == (["bad"], (1, 1))
+
+
+async def test_read_follows_a_run_to_its_next_file(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, other = open_store(), open_store()
+    await finish(store, "bad")
+    records = await store.read("bad")
+    await store.archive_finished()
+    before(monkeypatch, ArchivedRuns, "run", lambda: archive_again(other, "bad"))
+    assert await store.read("bad") == records
+
+
+async def test_repeated_submit_during_archiving_is_counted_once(open_store: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, other = open_store(), open_store()
+    await finish(store, "good")
+    before(monkeypatch, GroupCommit, "_index", other.archive_finished)
+    await finish(store, "good")
+    await store.count_finished()
+    await other.archive_finished()
+    assert (await listed(Client(store)), await counts(store), (await other.archive_finished()).runs) == (["good"], (1, 0), 0)
+
+
+async def test_new_location_replaces_an_unusable_one(open_store: Open, tmp_path: Path) -> None:
+    (tmp_path / "unusable").write_text("not a directory")
+    await finish(store := open_store(archive=tmp_path / "unusable"), "good")
+    with pytest.raises(FileExistsError):
+        await store._archiver.archive(0)
+    assert (await open_store().archive_finished()).runs == 1
+
+
+async def test_file_is_not_forgotten_while_its_volume_is_absent(open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    await finish(store := open_store(), "good")
+    before(monkeypatch, Catalog, "publish", crash)
+    with pytest.raises(Crash):
+        await store.archive_finished()
+    shutil.move(tmp_path / "archive", tmp_path / "unmounted")
+    await store.archive_finished()
+    shutil.move(tmp_path / "unmounted", tmp_path / "archive")
+    assert (await Client(open_store(archive=None)).audit("good")).is_sound
+
+
+async def test_full_disk_leaves_no_files(store: RedisCheckpointStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    create = _Directory.create
+
+    def create_if_small(self: _Directory, name: str, data: bytes) -> bool:
+        if name.endswith(".parquet"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return create(self, name, data)
+
+    monkeypatch.setattr(_Directory, "create", create_if_small)
+    await finish(store, "good")
+    with pytest.raises(StoreUnavailable, match="No space left"):
+        await store.archive_finished()
+    assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
+
+
+async def test_old_run_does_not_get_the_expiry_of_a_new_one(server: TestServer, open_store: Open) -> None:
+    day = 24 * 3600
+    store = open_store(limits=Limits(archive_retention_s=7 * day))
+    await finish(store, "old", "new")
+    with server.client() as client:
+        client.zincrby(store.keys.finished, -6 * day * 1_000_000, "old")
+        client.expire(store.keys.run("old").meta, day)
+        now_s = client.time()[0]
+    await store.archive_finished()
+    pointers = [(await present(store, run_id)).archived for run_id in ("old", "new")]
+    assert [round((expiry_of(pointer.file) - now_s) / day) for pointer in pointers if pointer] == [1, 7]
 
 
 async def test_encrypted_logs_stay_encrypted(open_store: Open, tmp_path: Path) -> None:

@@ -64,6 +64,19 @@ async def test_index_entries_expire_with_the_retention_of_their_writer(server: T
     await alone.close()
 
 
+async def test_parts_of_the_index_expire_together(server: TestServer, store: RedisCheckpointStore) -> None:
+    brief = RedisCheckpointStore(server.url, limits=Limits(retention_s=60))
+    lasting, failed, succeeded = [await admitted(one) for one in (store, brief, brief)]
+    await lasting.write(b"end", status="finished", outcome="succeeded")
+    await failed.write(b"end", status="finished", outcome="failed")
+    await store.delete_run(lasting.run_id)
+    await store.count_finished()
+    await succeeded.write(b"end", status="finished", outcome="succeeded")
+    with server.client() as client:
+        assert 0 < client.ttl(store.keys.parts["failed"]) <= 60
+    await brief.close()
+
+
 def test_embedded_memory_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "limited").write_text("600000000\n")
     (tmp_path / "unlimited").write_text("max\n")

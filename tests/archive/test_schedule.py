@@ -17,6 +17,7 @@ from agentraft_ray._cli.main import cli
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.checkpoint._archive_schedule import Backlog
 from agentraft_ray.checkpoint._archived_runs import archive_settings
+from agentraft_ray.checkpoint._archiver import Archiver
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreUnavailable
 from agentraft_ray.testing.store_conformance import present, until
@@ -107,6 +108,49 @@ async def test_a_full_server_can_be_archived_and_pruned(server: TestServer, tmp_
 
 
 @pytest.mark.usefixtures("fast_checks")
+async def test_new_process_frees_a_full_server(server: TestServer, tmp_path: Path) -> None:
+    earlier = RedisCheckpointStore(server.url)
+    await finish(earlier, *(f"r{number}" for number in range(20)))
+    await earlier.close()
+    store = RedisCheckpointStore(server.url, archive=tmp_path)
+    with server.client() as client:
+        client.config_set("maxmemory", client.info("memory")["used_memory"] - MB // 2)
+        try:
+            async with coordinator(store) as runner:
+                assert (await runner.run(task("new"))).success
+        finally:
+            client.config_set("maxmemory", 0)
+    await store.close()
+
+
+async def test_run_that_is_retried_on_a_full_server_is_listed_as_unfinished(server: TestServer) -> None:
+    store = RedisCheckpointStore(server.url, limits=Limits(store_wait_s=1))
+    await finish(store, "bad")
+    with server.client() as client:
+        client.config_set("maxmemory", 1)
+        try:
+            await Client(store).retry("bad")
+        finally:
+            client.config_set("maxmemory", 0)
+    assert (await store.open_runs(), (await store.count_finished())["failed"]) == (["bad"], 0)
+    await store.close()
+
+
+@pytest.mark.usefixtures("fast_checks")
+async def test_expired_files_are_deleted_while_writes_fail(server: TestServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    expired = tmp_path / "agentraft" / "20200101T000000Z-1600000000-00000000.parquet"
+    expired.parent.mkdir()
+    expired.touch()
+    monkeypatch.setattr(Backlog, "is_due", lambda *_: True)
+    monkeypatch.setattr(Archiver, "archive", lambda *_: (tmp_path / "missing").read_bytes())
+    monkeypatch.setattr("agentraft_ray.checkpoint._archive_schedule._SMALL_FILE_WAIT_S", 0)
+    store = RedisCheckpointStore(server.url, archive=tmp_path)
+    await store.renew_lease("owner", 10)
+    await until(lambda: asyncio.to_thread(lambda: not expired.exists()), "the expired file to be deleted")
+    await store.close()
+
+
+@pytest.mark.usefixtures("fast_checks")
 async def test_logs_stay_while_the_archive_fails(server: TestServer, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "archive").write_text("not a directory")
     store = RedisCheckpointStore(server.url, archive=tmp_path / "archive", limits=Limits(retention_s=1))
@@ -150,3 +194,6 @@ def test_short_script_leaves_its_run_to_the_command(tmp_path: Path) -> None:
     report = json.loads(CliRunner().invoke(cli, ["archive", "--json", "--directory", str(tmp_path)]).stdout)
     assert (report["runs"], report["files"]) == (1, 1)
     assert "all sound" in CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)]).stdout
+    (tmp_path / "archive").rename(tmp_path / "moved")
+    audit = CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)], standalone_mode=False)
+    assert (audit.return_value, "1 archived run NOT FOUND" in audit.stdout) == (1, True)
