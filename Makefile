@@ -84,7 +84,7 @@ chaos: $(READY) ## kill, stop and stall a live local cluster (ARGS="--quick" for
 	@$(BIN)/python -m benchmarks chaos $(ARGS)
 
 failovers: $(READY) ## check that 20 planned Sentinel failovers under load lose no run (10 minutes; ARGS="--replicas 1 ...")
-	@$(BIN)/python -m tests.store.failovers $(ARGS)
+	@$(BIN)/python -m tests.checkpoint.failovers $(ARGS)
 
 hosts: $(READY) ## cut off, stop and lose hosts of a cluster over several network namespaces; needs root (10 minutes)
 	@$(BIN)/python -m tests.hosts.campaign $(ARGS)
@@ -97,13 +97,13 @@ $(VENV_TRAIN)/.ready: pyproject.toml
 	@touch $@
 
 training: $(VENV_TRAIN)/.ready ## test the judges that learn, in an environment with torch
-	@$(VENV_TRAIN)/bin/python -m pytest -q tests/training $(ARGS)
+	@$(VENV_TRAIN)/bin/python -m pytest -q tests/training/with_torch $(ARGS)
 
 vllm-env: ## install vLLM for machines without a GPU into .venv-vllm, for `make test-vllm`
 	@$(PYTHON) -m benchmarks.environments vllm
 
 test-vllm: vllm-env ## test verifiers on a real vLLM engine, and the judges that learn, in an environment of their own (ARGS="-k name ...")
-	@.venv-vllm/bin/python -m pytest tests/vllm tests/training $(ARGS)
+	@.venv-vllm/bin/python -m pytest tests/vllm tests/training/with_torch $(ARGS)
 
 # One prefix for each program: their packages ship incompatible builds of libggml.
 SERVERS := build/model-servers

@@ -35,7 +35,7 @@ RAY_GROUPS = {
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",
     "tests/cli/test_cluster_commands.py": "own rays",
-    "tests/test_example_audit_documents.py": "own rays",
+    "tests/examples/test_audit_documents.py": "own rays",
 }
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from agentraft_ray.actors.checkpoint_store import StoreSpec
 from tests.actors.local_cluster import LIMITS, LocalCluster, running
-from tests.store.servers import TestServer, binaries
-from tests.store.servers import running as running_server
+from tests.checkpoint.servers import TestServer, binaries
+from tests.checkpoint.servers import running as running_server
 
 Start = Callable[..., Awaitable[LocalCluster]]
 

@@ -30,8 +30,8 @@ from agentraft_ray.verifier.vllm import _server
 from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
-from tests.unit.test_served_models import adapter, model
-from tests.unit.test_verifier_vllm import request
+from tests.verifier.test_served_models import adapter, model
+from tests.verifier.test_vllm import request
 
 JUDGE = FleetVerifier("judge")
 

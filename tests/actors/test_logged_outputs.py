@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import VerificationResult
 from tests.actors.hosted import at_work, compiled
-from tests.store.servers import TestServer, binaries, running
+from tests.checkpoint.servers import TestServer, binaries, running
 
 KEY = b"k" * 32
 

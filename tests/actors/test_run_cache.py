@@ -23,7 +23,7 @@ from tests.actors.conftest import Start
 from tests.actors.local_cluster import LocalCluster, until
 from tests.actors.scripted_peer import Scripted
 from tests.actors.test_pool import CALL, pooled, returned
-from tests.store.servers import TestServer
+from tests.checkpoint.servers import TestServer
 
 DOCUMENT = "The parties agree. " * 2_000
 TASK = TaskRecord("goal", DOCUMENT.encode(), "id")

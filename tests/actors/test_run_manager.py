@@ -24,8 +24,8 @@ from agentraft_ray.verifier import CallableVerifier
 from tests.actors import local_cluster
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LIMITS, QUICK, SERVER, Client, LocalCluster, until
-from tests.store.servers import TestServer, binaries
-from tests.store.servers import running as running_server
+from tests.checkpoint.servers import TestServer, binaries
+from tests.checkpoint.servers import running as running_server
 
 pytestmark = pytest.mark.server
 

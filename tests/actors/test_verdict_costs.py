@@ -17,7 +17,7 @@ from agentraft_ray.taxonomy import Allowance, VerdictKind
 from agentraft_ray.verifier import CachedVerifier, CalibratedVerifier, Calibration, LabelledCase, QuorumVerifier
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
-from tests.unit.judges import Model, judge, says
+from tests.verifier.scripted_models import Model, judge, says
 
 server = pytest.mark.server
 

@@ -23,8 +23,8 @@ from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
 from agentraft_ray.verifier.vllm._settings import EngineSettings
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
-from tests.unit.test_served_models import adapter, model, weights
-from tests.unit.test_verifier_vllm import request
+from tests.verifier.test_served_models import adapter, model, weights
+from tests.verifier.test_vllm import request
 
 
 @pytest.fixture(autouse=True)

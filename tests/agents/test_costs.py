@@ -15,7 +15,7 @@ from agentraft_ray.agents.adapter import step_function, within
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Completion
-from tests.unit.judges import Model, judge, says
+from tests.verifier.scripted_models import Model, judge, says
 
 GPT = ModelUsage("openai", "gpt-5", 100_000, 1_000)
 SONNET = ModelUsage("anthropic", "claude-sonnet-4-5", 100_000, 0)

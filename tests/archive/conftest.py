@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.store.servers import TestServer, binaries, running
+from tests.checkpoint.servers import TestServer, binaries, running
 
 
 @pytest.fixture(scope="module")

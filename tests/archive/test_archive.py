@@ -26,7 +26,7 @@ from agentraft_ray.errors import ArchiveFileMissing, MissingExtra, RunExpired, R
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.store_conformance import present, until
 from tests.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
-from tests.store.servers import TestServer, running_cluster
+from tests.checkpoint.servers import TestServer, running_cluster
 
 pytestmark = pytest.mark.server
 

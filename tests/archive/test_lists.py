@@ -13,7 +13,7 @@ from agentraft_ray.checkpoint import embedded
 from agentraft_ray.client import Client, RunFilter
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.store_conformance import admitted, until
-from tests.store.servers import TestServer
+from tests.checkpoint.servers import TestServer
 
 pytestmark = pytest.mark.server
 

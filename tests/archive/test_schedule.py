@@ -22,8 +22,8 @@ from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreUnavailable
 from agentraft_ray.testing.store_conformance import present, until
 from tests.archive.runs import PIPELINE, coordinator, finish, task
-from tests.store.actor_peer import ActorPeer
-from tests.store.servers import TestServer, binaries, running
+from tests.checkpoint.actor_peer import ActorPeer
+from tests.checkpoint.servers import TestServer, binaries, running
 
 pytestmark = pytest.mark.server
 

@@ -11,7 +11,7 @@ import pytest
 from benchmarks.__main__ import main
 from benchmarks.intervals import rate
 from benchmarks.terminal import WIDTH
-from tests.unit.chats import answer, tool_call, user
+from tests.guard.chats import answer, tool_call, user
 
 
 def cancellation(cabin: str, **labels: Any) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.testing.store_conformance import StoreConformance, admitted
-from tests.store.servers import binaries, running
+from tests.checkpoint.servers import binaries, running
 
 pytestmark = pytest.mark.server
 

@@ -19,7 +19,7 @@ from agentraft_ray.verifier import DEFAULT_MODELS
 from examples import document_workflow
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 from tests.providers.asking import KEY
-from tests.unit.test_example_document_workflow import SEED_TRACE
+from tests.examples.test_document_workflow import SEED_TRACE
 
 ROOT = Path(__file__).resolve().parents[2]
 DRIFT = {"verdict": "GOAL_DRIFT", "confidence": 0.95, "hint": "keep to the memo", "reasoning": "a party", "blame": None}

@@ -17,7 +17,7 @@ import pytest
 
 from agentraft_ray.checkpoint.embedded import find_server
 from tests.ray.programs import descendants
-from tests.store.servers import free_port, running
+from tests.checkpoint.servers import free_port, running
 
 pytestmark = pytest.mark.ray
 

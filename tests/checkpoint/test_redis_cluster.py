@@ -1,0 +1,236 @@
+"""The store on a Redis Cluster of several primaries: pipelines, moved slots and outages."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections import Counter
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+import pytest
+
+from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
+from agentraft_ray.checkpoint._connections import StoreRetries
+from agentraft_ray.checkpoint.base import NewRun
+from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
+from agentraft_ray.limits import Limits
+from agentraft_ray.testing.store_conformance import LogWriter, admitted, new_run_id
+from tests.checkpoint.servers import TestServer, binaries, free_port, running, running_cluster
+
+pytestmark = pytest.mark.server
+
+
+@pytest.fixture(scope="module")
+def started() -> Iterator[list[TestServer]]:
+    with running_cluster(3) as servers:
+        yield servers
+
+
+@pytest.fixture
+def primaries(started: list[TestServer]) -> Iterator[list[TestServer]]:
+    yield started
+    for server in started:
+        server.signal(signal.SIGCONT)
+
+
+@pytest.fixture
+def failures(monkeypatch: pytest.MonkeyPatch) -> Counter[StoreRetries]:
+    """How often each call of a store has failed. The pauses between its attempts are short."""
+    counts = Counter[StoreRetries]()
+
+    def next_pause_s(retries: StoreRetries) -> float:
+        counts[retries] += 1
+        return 0.01
+
+    monkeypatch.setattr(StoreRetries, "_next_pause_s", next_pause_s)
+    return counts
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+def store_on(servers: list[TestServer], wait_s: float = 20.0, **words: Any) -> RedisCheckpointStore:
+    url = f"redis+cluster://127.0.0.1:{servers[0].settings['port']}"
+    return RedisCheckpointStore(url, limits=Limits(store_wait_s=wait_s), **{"timeout_s": 0.3, **words})
+
+
+def server_of(key: str, servers: list[TestServer]) -> TestServer:
+    """The primary that has `key`."""
+    with servers[0].client() as client:
+        slot = client.execute_command("CLUSTER", "KEYSLOT", key)
+    return servers[slot * len(servers) // 16_384]
+
+
+async def a_run_on_each(store: RedisCheckpointStore, servers: list[TestServer]) -> dict[TestServer, LogWriter]:
+    found: dict[TestServer, LogWriter] = {}
+    while len(found) < len(servers):
+        pen = await admitted(store)
+        found[server_of(store.keys.run(pen.run_id).log, servers)] = pen
+    return found
+
+
+async def test_the_runs_of_a_primary_that_stalls_stay_in_the_index(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, prefix="indexed")
+    pens = await a_run_on_each(store, primaries)
+    home = server_of(store.keys.open, primaries)
+    with home.client() as client:
+        client.zadd(store.keys.open, dict.fromkeys(client.zrange(store.keys.open, 0, -1), 1))  # old enough to be swept
+    await store.open_runs()  # connects to every primary, so that the next one is in time to ask and too late to hear
+    away = next(server for server in primaries if server is not home)
+    away.signal(signal.SIGSTOP)
+    listing = asyncio.create_task(store.open_runs())
+    await asyncio.wait([listing], timeout=1.0)
+    away.signal(signal.SIGCONT)
+    assert {pen.run_id for pen in pens.values()} <= set(await listing)
+    assert {pen.run_id for pen in pens.values()} <= set(await store.open_runs())
+    await store.close()
+
+
+async def test_the_entry_of_an_open_run_is_as_durable_as_the_run(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=5.0)
+    home = server_of(store.keys.open, primaries)
+    with home.client() as client:
+        client.config_set("appendfsync", "everysec")
+        await store.open()
+        run_id = next(one for one in iter(new_run_id, "") if server_of(store.keys.run(one).log, primaries) is not home)
+        before = client.info("commandstats")["cmdstat_waitaof"]["calls"]
+        await store.admit(run_id, b"d", b"first", b"h")
+        assert client.info("commandstats")["cmdstat_waitaof"]["calls"] == before + 1
+        client.config_set("appendfsync", "always")
+    await store.close()
+
+
+async def test_a_store_is_as_good_as_new_after_a_primary_was_away(primaries: list[TestServer], failures: Counter[StoreRetries]) -> None:
+    store = store_on(primaries, max_connections=5)
+    pens = await a_run_on_each(store, primaries)
+    away = next(iter(pens))
+    away.signal(signal.SIGSTOP)
+    writing = [asyncio.create_task(pen.write(b"one")) for pen in pens.values()]
+    reading = [asyncio.create_task(store.read(pen.run_id)) for pen in pens.values() for _ in range(3)]
+    await until(lambda: failures.total() > 12)  # twice as many attempts as there are connections
+    away.signal(signal.SIGCONT)
+    assert {answer.kind for answer in await asyncio.gather(*writing)} == {AnswerKind.APPENDED}
+    await asyncio.gather(*reading)
+    for pen in pens.values():
+        assert (await store.read(pen.run_id))[2:] == [b"one"]
+        assert (await pen.write(b"two")).kind is AnswerKind.APPENDED
+    await store.close()
+
+
+async def test_the_healthy_primaries_take_writes_while_one_is_away(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, wait_s=2.0)
+    pens = await a_run_on_each(store, primaries)
+    away = next(iter(pens))
+    lost = pens.pop(away)
+    away.signal(signal.SIGSTOP)
+    for number in range(2):
+        entry = lost.entry(b"one")
+        answers = await asyncio.gather(lost.send(entry), *(pen.write(b"%d" % number) for pen in pens.values()), return_exceptions=True)
+        assert isinstance(answers[0], StoreUnavailable)
+        assert [getattr(answer, "kind", answer) for answer in answers[1:]] == [AnswerKind.APPENDED] * 2
+    away.signal(signal.SIGCONT)
+    await store.close()
+
+
+@pytest.mark.parametrize("call", ["write", "read"])
+async def test_a_cluster_that_is_away_as_a_whole_is_waited_for(
+    primaries: list[TestServer], call: str, failures: Counter[StoreRetries]
+) -> None:
+    store = store_on(primaries)
+    pen = await admitted(store)
+    for server in primaries:
+        server.signal(signal.SIGSTOP)
+    waiting = asyncio.create_task(pen.write(b"one") if call == "write" else store.read(pen.run_id))
+    await until(lambda: waiting.done() or failures.total() >= 2)  # the second attempt follows a failed search for the primaries
+    for server in primaries:
+        server.signal(signal.SIGCONT)
+    answer = await waiting
+    assert answer == [b"admitted", b"claimed by first"] or answer.kind is AnswerKind.APPENDED
+    await store.close()
+
+
+async def test_a_server_that_is_no_cluster_is_named_at_once() -> None:
+    with running(binaries()["bundled"], port=free_port(), bind="127.0.0.1") as server:
+        store = store_on([server])
+        with pytest.raises(StoreError, match="Cluster mode is not enabled"):
+            await store.open()
+        await store.close()
+
+
+async def test_every_primary_has_to_keep_the_durability(primaries: list[TestServer]) -> None:
+    store = store_on(primaries)
+    ours = {server_of(key, primaries) for key in (store.keys.open, store.keys.documents)}
+    other = next(server for server in primaries if server not in ours)
+    with other.client() as client:
+        client.config_set("appendonly", "no")
+        with pytest.raises(DurabilityUnverified):
+            await store.open()
+        client.config_set("appendonly", "yes")
+    await store.close()
+
+
+async def test_a_call_that_drops_connections_takes_none_from_another_one(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=5.0)
+    pens = [await admitted(store) for _ in range(4)]
+    connections = (await store._calls.here()).connections
+
+    async def use(pen: LogWriter) -> None:
+        for number in range(8):
+            assert (await pen.write(b"%d" % number)).kind is AnswerKind.APPENDED
+            assert len(await store.read(pen.run_id)) == 3 + number
+
+    users = [asyncio.create_task(use(pen)) for pen in pens]
+    while not all(user.done() for user in users):
+        await connections.drop()
+        await asyncio.sleep(0)
+    await asyncio.gather(*users)
+    await store.close()
+
+
+async def test_batch_takes_one_round_trip_per_primary(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=20.0)
+    pens = await asyncio.gather(*(admitted(store) for _ in range(64)))
+    before = store.tally.round_trips
+    answers = await store.append_many([pen.entry(pen.run_id.encode()) for pen in pens])
+    assert store.tally.round_trips - before == len(primaries)
+    assert [answer.kind for answer in answers] == [AnswerKind.APPENDED] * len(pens)
+    for pen in pens:
+        assert (await store.read(pen.run_id))[2:] == [pen.run_id.encode()]
+    await store.close()
+
+
+async def test_only_the_moved_slot_of_a_pipeline_is_sent_again(primaries: list[TestServer]) -> None:
+    store = store_on(primaries, timeout_s=20.0, prefix="moved")
+    await store.open()
+    source, target = primaries[:2]
+    moved, stays = islice((one for one in iter(new_run_id, "") if server_of(store.keys.run(one).log, primaries) is source), 2)
+    with source.client() as client:
+        slot = client.execute_command("CLUSTER", "KEYSLOT", moved)
+    assign_slot(slot, target, primaries)
+    try:
+        answers = await store.admit_many([NewRun(run_id, b"digest", b"first", b"head") for run_id in (moved, stays)])
+        assert [answer.created for answer in answers] == [True, True]
+        assert store.tally.round_trips == 2
+        with target.client() as client:
+            assert client.lrange(store.keys.run(moved).log, 0, -1) == [b"first"]
+    finally:
+        assign_slot(slot, source, primaries)
+        await store.close()
+
+
+def assign_slot(slot: int, owner: TestServer, servers: list[TestServer]) -> None:
+    """Empty all servers and move a slot."""
+    for server in servers:
+        server.flush()
+    with owner.client() as client:
+        owner_id = client.execute_command("CLUSTER", "MYID")
+    for server in sorted(servers, key=lambda one: one is not owner):
+        with server.client() as client:
+            client.execute_command("CLUSTER", "SETSLOT", slot, "NODE", owner_id)
+    with owner.client() as client:
+        client.execute_command("CLUSTER", "BUMPEPOCH")

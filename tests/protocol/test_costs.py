@@ -1,0 +1,270 @@
+"""What a run may use, and what of it is known: every cost is booked once, wherever it was made, and budgets see all of it."""
+
+from __future__ import annotations
+
+import pytest
+
+from agentraft_ray._protocol import encode_record, fold
+from agentraft_ray._protocol.messages import RunStep, StepRaised, StepReturned, VerdictReturned, Verify, WorkerLost
+from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
+from agentraft_ray._protocol.records import CommandTaken, RolledBack, SuspectCleared, decode_record
+from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import Allowance, Cost, FailureCause, VerificationResult
+from tests.protocol.scripted_runs import RUN, ScriptedRun
+
+
+def policies(**budget: object) -> Policies:
+    return Policies(verifier="v1", max_verifier_faults=2, max_rollback_depth=2, budget=BudgetSpec(**budget))  # type: ignore[arg-type]
+
+
+def ended_by(run: ScriptedRun) -> str:
+    finished = run.machine.state.finished
+    return finished.error.fields["resource"] if finished and finished.error else ""  # type: ignore[return-value]
+
+
+def test_an_unknown_price_ends_a_money_budget() -> None:
+    run = ScriptedRun(policies(usd=1.0), first=None, second=None)
+    call = run._next(type(run.open[0])).call  # type: ignore[union-attr]
+    run.feed(StepReturned(call, b"one", Cost(5, None))).passes()
+    assert ended_by(run) == "usd"
+    finished = run.machine.state.finished
+    assert finished is not None
+    assert finished.error is not None
+    for advice in ("agentraft-ray[prices]", "prices=", "reserve="):
+        assert advice in finished.error.message
+
+
+def test_an_unknown_price_costs_what_was_reserved_for_it() -> None:
+    run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), first=None, second=None, third=None)
+    for _ in range(2):
+        call = run._next(type(run.open[0])).call  # type: ignore[union-attr]
+        run.feed(StepReturned(call, b"one", Cost(5, None))).passes()
+    assert ended_by(run) == "usd"
+    assert run.machine.state.committed == 2
+    assert run.machine.state.cost.usd is None
+
+
+UNPRICED = Cost(10, None)
+
+
+def unpriced(**steps: StepSpec | None) -> ScriptedRun:
+    """A run under $10, with $1 reserved for each attempt."""
+    return ScriptedRun(policies(usd=10.0, reserve=(0, 1.0, 0.0)), **steps)
+
+
+def returns_unpriced(run: ScriptedRun) -> ScriptedRun:
+    return run.feed(StepReturned(run._next(RunStep).call, b"one", UNPRICED))
+
+
+def assert_charged(run: ScriptedRun, usd: float) -> None:
+    """`usd` without what is reserved for the attempt that is under way."""
+    state = run.machine.state
+    assert state.finished is None
+    assert state.cost.usd is None
+    assert state.charged.usd == pytest.approx(usd + 1.0)
+    assert fold(RUN, run.log) == state
+
+
+def test_an_unknown_price_is_charged_once_when_a_person_approves_the_output() -> None:
+    run = returns_unpriced(unpriced(first=StepSpec("first", (), needs_approval=True), second=None)).passes()
+    assert_charged(run.says("approve", 0, "one"), 1.0)
+
+
+def test_an_unknown_price_is_charged_once_when_the_verifier_fails_in_between() -> None:
+    run = returns_unpriced(unpriced(first=None, second=None)).answers(VerificationResult.fault("down", verifier="v1"))
+    run.feed_tick(10.0)
+    asked = next(one for one in run.open if isinstance(one, Verify))
+    assert asked.allowance == Allowance(None, 9.0, unpriced=True)
+    assert_charged(run.passes(), 1.0)
+
+
+def test_a_verdict_of_unknown_price_about_an_output_of_known_price_is_charged_what_is_reserved_for_one() -> None:
+    run = unpriced(first=None, second=None)
+    run.feed(StepReturned(run._next(RunStep).call, b"one", Cost(10, 0.5))).answers(VerificationResult.fault("down", verifier="v1"))
+    run.feed_tick(10.0).answers(VerificationResult.ok(verifier="v1", cost=UNPRICED))
+    assert_charged(run, 1.5)
+
+
+def test_an_unknown_price_of_an_attempt_that_took_too_long_is_what_was_reserved_for_it() -> None:
+    run = unpriced(only=None)
+    run.feed(StepRaised(run._next(RunStep).call, FailureCause.TIMED_OUT, "it did not return", UNPRICED))
+    assert_charged(run, 1.0)
+
+
+def test_samples_of_unknown_price_are_charged_what_was_reserved_for_each() -> None:
+    run = unpriced(vote=StepSpec("vote", (), vote_margin=3, max_samples=9), last=None)
+    for _ in range(3):
+        returns_unpriced(run)
+    assert_charged(run.passes(), 3.0)
+
+
+def test_a_money_budget_needs_a_reserve_whose_price_is_known() -> None:
+    with pytest.raises(InvalidConfig, match="price is known"):
+        Budget(usd=1.0, reserve=Cost(10, None))
+
+
+def test_what_an_attempt_used_is_booked_when_another_step_fails_the_run() -> None:
+    steps = {"left": StepSpec("left", ()), "right": StepSpec("right", (), max_retries=0)}
+    run = ScriptedRun(Policies(verifier="v1"), **steps)
+    run.returns("left", tokens=1_000)  # now with the verifier
+    run.raises("boom")
+    assert run.machine.state.finished is not None
+    assert run.machine.state.cost.tokens == 1_000
+
+
+def test_what_an_attempt_used_is_booked_when_a_rollback_closes_it() -> None:
+    steps = {"root": StepSpec("root", ()), "a": StepSpec("a", (0,)), "b": StepSpec("b", (0,))}
+    run = ScriptedRun(policies(tokens=10_000), **steps).commits("root")
+    run.returns("a?").rejects(blame="root")  # root is judged again
+    run.returns("b", tokens=700)  # b's output goes to the verifier
+    recheck = next(one for one in run.open if isinstance(one, Verify) and one.position >= 0)
+    run.open.remove(recheck)
+    run.feed(VerdictReturned(recheck.call, VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v2")))
+    assert run.machine.state.rollbacks == 1
+    assert run.machine.state.cost.tokens == 700
+
+
+def test_a_late_reply_counts_against_the_budget_of_the_next_owner_too() -> None:
+    run = ScriptedRun(policies(tokens=100), only=None)
+    call = run.open[0].call  # type: ignore[union-attr]
+    run.loses_worker().feed(StepReturned(call, b"late", Cost(150)))
+    run.claim()
+    assert ended_by(run) == "tokens"
+
+
+def test_an_unknown_price_that_comes_late_costs_what_is_reserved_for_one() -> None:
+    run = ScriptedRun(policies(usd=1.0, reserve=(0, 0.4, 0.0)), only=None)
+    call = run.open[0].call  # type: ignore[union-attr]
+    run.loses_worker().feed(StepReturned(call, b"late", Cost(5, None, 0.0, 0.1)))
+    state = run.machine.state
+    assert (state.cost.usd, state.cost.usd_at_least) == (None, 0.1)
+    assert state.charged.usd == pytest.approx(1.2)  # two attempts under way, and the late reply
+    run.returns("one").passes()
+    assert run.machine.state.finished is not None
+    assert not run.machine.state.finished.error
+
+
+def test_what_is_reserved_for_a_lost_worker_stays_charged() -> None:
+    run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), only=None)
+    for _ in range(4):
+        run.loses_worker()
+    state = run.machine.state
+    assert state.history(0).errors == 1
+    assert state.charged.tokens == 50, "four workers that were lost, and the next attempt"
+    run.returns("one", tokens=3).passes()
+    assert state.charged.tokens == 43
+
+
+def test_what_is_reserved_for_a_sample_that_took_too_long_stays_charged() -> None:
+    vote = StepSpec("vote", (), vote_margin=2, max_samples=6)
+    run = ScriptedRun(policies(tokens=1_000, reserve=(10, 0.0, 0.0)), vote=vote, last=None)
+    late = run._next(RunStep).call
+    run.returns("a", tokens=3).feed(StepRaised(late, FailureCause.TIMED_OUT, "it did not return", Cost(1)))
+    run.raises("malformed").returns("a", tokens=3).passes()
+    state = run.machine.state
+    assert state.committed == 1
+    assert state.cost.tokens == 7
+    assert state.charged.tokens == 27, "what is known, the sample that took too long, and the next step"
+    assert fold(RUN, run.log) == state
+
+
+@pytest.mark.parametrize("cause", [FailureCause.RAISED, FailureCause.TOO_LARGE, FailureCause.TIMED_OUT])
+def test_the_reservations_of_samples_that_still_run_stay_charged_when_another_one_ends_the_attempt(cause: FailureCause) -> None:
+    run = ScriptedRun(policies(tokens=100, reserve=(10, 0.0, 0.0)), first=StepSpec("first", (), vote_margin=3, max_samples=9))
+    run.feed(StepRaised(run._next(RunStep).call, cause, "it broke for good", Cost(4), final=True))
+    assert run.machine.state.finished is not None
+    assert fold(RUN, run.log).charged.tokens == 2 * 10 + 4 + 10 * (cause is FailureCause.TIMED_OUT)
+
+
+def test_a_verdict_that_the_budget_does_not_allow_ends_the_run_and_without_such_a_budget_it_is_a_fault() -> None:
+    short = VerificationResult.fault("dear", verifier="v1", cost=Cost(20), short_of="tokens")
+    run = ScriptedRun(policies(tokens=100), only=None).returns("one", tokens=50).answers(short)
+    assert ended_by(run) == "tokens"
+    assert run.machine.state.cost.tokens == 70
+    for limits in (policies(attempts=5), Policies(verifier="v1")):
+        run = ScriptedRun(limits, only=None).returns("one").answers(short)
+        assert run.machine.state.finished is None
+        run.feed_tick(10.0).passes()
+        assert run.machine.state.finished is not None
+
+
+def test_a_verdict_may_cost_what_the_budget_leaves_and_what_was_reserved_for_its_attempt() -> None:
+    run = ScriptedRun(policies(tokens=100, usd=1.0, reserve=(30, 0.25, 0.0)), first=None, second=None)
+    run.returns("one", tokens=10)
+    asked = next(one for one in run.open if isinstance(one, Verify))
+    assert asked.allowance == Allowance(90, 1.0, unpriced=True)
+    run.passes().returns("two", tokens=95)
+    asked = next(one for one in run.open if isinstance(one, Verify))
+    assert asked.allowance == Allowance(0, 1.0, unpriced=True)
+    free = ScriptedRun(policies(attempts=5), only=None).returns("one")
+    assert next(one for one in free.open if isinstance(one, Verify)).allowance is None
+
+
+def test_a_verifier_that_fails_after_every_resume_spends_no_more_than_the_budget() -> None:
+    run = ScriptedRun(policies(tokens=500), only=None).returns("one")
+    asked = 0
+    while not ended_by(run):
+        asked += 1
+        assert asked < 20
+        if not any(isinstance(one, Verify) for one in run.open):
+            run.claim()
+            continue
+        run.answers(VerificationResult.fault("down", verifier="v1", cost=Cost(100)))
+        run.feed_tick(10.0)
+    assert run.machine.state.cost.tokens == 500
+
+
+def test_rollbacks_stay_within_their_limit_when_two_steps_accuse_at_once() -> None:
+    steps = {
+        "a": StepSpec("a", ()),
+        "b": StepSpec("b", ()),
+        "c": StepSpec("c", (0,)),
+        "d": StepSpec("d", (1,)),
+    }
+    limited = Policies(verifier="v1", max_rollback_depth=2, max_rollbacks=1)
+    run = ScriptedRun(limited, **steps).returns("a").returns("b").passes().passes()
+    run.returns("c?").returns("d?").rejects(blame="a").rejects(blame="b")
+    assert len(run.machine.state.accusations) == 1
+
+
+def test_samples_of_one_attempt_lose_their_workers_each_for_itself() -> None:
+    run = ScriptedRun(only=StepSpec("only", (), vote_margin=5, max_samples=9))
+    calls = [one.call for one in run.open]  # type: ignore[union-attr]
+    for call in calls:
+        run.feed(WorkerLost(call))
+    assert run.machine.state.history(0).made == 0
+
+
+def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -> bytes:
+    import msgspec
+
+    record = next(found for found in map(decode_record, source.log) if isinstance(found, record_type))
+    certificate = msgspec.structs.replace(record.certificate, **changes)
+    return encode_record(msgspec.structs.replace(record, certificate=certificate))
+
+
+@pytest.mark.parametrize("changes", [{"run": "another"}, {"lineage": 7}, {"policy": b"x" * 32}, {"output": b"x" * 32}, {"parents": (9,)}])
+def test_a_rollback_needs_a_verdict_about_exactly_the_suspect(changes: dict[str, object]) -> None:
+    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
+    run.commits("one").returns("two?").rejects(blame="first").rejects(verifier="v2")
+    place = next(k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), RolledBack))
+    fold(RUN, run.log[: place + 1])
+    with pytest.raises(LogCorrupted):
+        fold(RUN, [*run.log[:place], forged(run, RolledBack, changes)])
+
+
+@pytest.mark.parametrize("changes", [{"run": "another"}, {"kind": "reject"}, {"output": b"x" * 32}])
+def test_a_suspect_is_cleared_only_by_a_verdict_about_it(changes: dict[str, object]) -> None:
+    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
+    run.commits("one").returns("two?").rejects(blame="first").passes()
+    place = next(k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), SuspectCleared))
+    with pytest.raises(LogCorrupted):
+        fold(RUN, [*run.log[:place], forged(run, SuspectCleared, changes)])
+
+
+def test_a_step_that_nobody_let_run_cannot_be_committed() -> None:
+    run = ScriptedRun(gate=StepSpec("gate", (), approve_before=True)).says("approve", 0).commits("one")
+    without = [stored for stored in run.log if not isinstance(decode_record(stored), CommandTaken)]
+    with pytest.raises(LogCorrupted, match="approval"):
+        fold(RUN, without)

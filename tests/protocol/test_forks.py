@@ -1,0 +1,42 @@
+"""What a fork takes over from its origin's log, and may resume."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from agentraft_ray._identity import digest
+from agentraft_ray._protocol import RunMachine, decode_record, encode_record, fold
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, StepCommitted
+from agentraft_ray.errors import LogCorrupted
+from tests.protocol.scripted_runs import RUN, ScriptedRun
+
+FORK = "fork-1"
+
+
+def forked(origin: ScriptedRun) -> list[bytes]:
+    """The log of a fork that has copied all that the origin's has, and was claimed."""
+    admitted = decode_record(origin.log[0])
+    assert isinstance(admitted, RunAdmitted)
+    first = msgspec.structs.replace(admitted, run=FORK, forked_from=(RUN, len(origin.log)))
+    return [encode_record(first), *origin.log[1:], encode_record(OwnerClaimed(7, "heir", origin.now))]
+
+
+def test_an_output_that_waited_for_approval_in_the_origin_can_be_approved_in_the_fork() -> None:
+    log = forked(ScriptedRun(only=StepSpec("only", (), needs_approval=True)).commits("one"))
+    machine = RunMachine(fold(FORK, log))
+    machine.start(200.0)
+    machine.feed(CommandReceived("c1", "approve", 0, 0, digest(b"one"), "ann"), 201.0)
+    ready = machine.take_ready()
+    assert ready is not None
+    assert ready.outcome == "succeeded"
+    assert fold(FORK, [*log, *ready.records]) == machine.state
+
+    place = next(k for k, record in enumerate(ready.decided) if isinstance(record, StepCommitted))
+    commit = ready.decided[place]
+    assert isinstance(commit, StepCommitted)
+    another = msgspec.structs.replace(commit, certificate=msgspec.structs.replace(commit.certificate, confidence=0.1))
+    with pytest.raises(LogCorrupted, match="about run run-1"):
+        fold(FORK, [*log, *ready.records[:place], encode_record(another)])

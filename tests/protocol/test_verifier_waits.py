@@ -1,0 +1,137 @@
+"""A run whose verifier names a time, needs a person's help, or just failed: when it is asked again, and what the log says meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+
+from agentraft_ray._protocol.attempt import Phase
+from agentraft_ray._protocol.messages import RunStep, Verify
+from agentraft_ray._protocol.plan import BudgetSpec, Policies
+from agentraft_ray._protocol.records import OutputProposed, RunParked, RunResumed, StepCommitted, Wait, decode_record
+from agentraft_ray.taxonomy import Cost, FaultKind, VerificationResult, VerifierFault
+from tests.protocol.scripted_runs import ScriptedRun
+
+POLICIES = Policies(verifier="v1", max_verifier_faults=3)
+
+
+def fault(kind: FaultKind = FaultKind.RATE_LIMITED, after_s: float | None = None, cost: Cost | None = None) -> VerificationResult:
+    failure = VerifierFault(kind, f"after {after_s} s", "p:m", after_s)
+    return VerificationResult.fault(
+        f"the model gave no verdict at {after_s}", verifier="v1", failure=failure, cost=cost or Cost(0, 0.0, 0.3)
+    )
+
+
+def kinds(run: ScriptedRun) -> list[str]:
+    return [type(decode_record(stored)).__name__ for stored in run.log]
+
+
+def asked(run: ScriptedRun) -> bool:
+    return any(isinstance(command, Verify) for command in run.open)
+
+
+def test_a_short_wait_is_none_of_the_logs_business() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=2.0))
+    assert run.machine.attempts[0].phase is Phase.FAULTED
+    run.feed_tick(1.9)
+    assert not asked(run)
+    run.feed_tick(0.5)
+    assert asked(run)
+    run.passes()
+    assert kinds(run) == ["RunAdmitted", "OwnerClaimed", "StepCommitted", "RunFinished"]
+
+
+def test_a_long_wait_parks_the_run_until_then_and_not_before() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=3600.0))
+    assert run.machine.idle
+    parked = decode_record(run.log[-1])
+    assert isinstance(parked, RunParked)
+    assert parked.reasons == ("verifier:only: p:m rate_limited: after 3600.0 s",)
+    wake_at = run.machine.wake_at
+    assert wake_at is not None
+    assert 3600.0 <= wake_at - run.now <= 3610.0
+    run.feed_tick(3599.0)
+    assert not asked(run)
+    run.feed_tick(11.0)
+    assert asked(run)
+    run.passes()
+    assert kinds(run)[2:] == ["OutputProposed", "RunParked", "StepCommitted", "RunFinished"]
+
+
+def test_asking_again_and_again_adds_nothing_to_the_log() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=60.0))
+    before = len(run.log)
+    for after_s in (60.0, 61.0, 62.0):  # what the fault says is another thing each time
+        run.feed_tick(70.0)
+        run.answers(fault(after_s=after_s))
+    assert len(run.log) == before
+    run.feed_tick(70.0).passes()
+    commit = decode_record(run.log[-2])
+    assert isinstance(commit, StepCommitted)
+    assert commit.cost.seconds >= 1.2  # all that was asked for is booked in the end
+    assert not any(isinstance(decode_record(stored), RunResumed) for stored in run.log)
+
+
+def test_a_wait_continues_when_its_reason_changes() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=60.0))
+    began_at = run.now
+    run.feed_tick(70.0).answers(fault(FaultKind.CLOSED, 60.0))
+    state = run.machine.state
+    assert (state.parked, state.parked_at) == ((Wait("verifier", "only: p:m closed: after 60.0 s"),), began_at)
+    run.feed_tick(70.0).passes()
+    assert state.paused_s == run.now - began_at
+
+
+def test_under_a_budget_every_verdict_is_booked_when_it_comes() -> None:
+    budget = BudgetSpec(tokens=1_000)
+    run = ScriptedRun(Policies(verifier="v1", budget=budget), only=None).returns("one")
+    run.answers(fault(after_s=60.0, cost=Cost(10, 0.0, 0.1)))
+    run.feed_tick(70.0).answers(fault(after_s=60.0, cost=Cost(10, 0.0, 0.1)))
+    assert run.machine.state.cost.tokens == 20
+
+
+@pytest.mark.parametrize("kind", [FaultKind.AUTH, FaultKind.QUOTA, FaultKind.BAD_REQUEST, FaultKind.UNAVAILABLE, FaultKind.TRUNCATED])
+def test_what_needs_somebodys_help_is_not_asked_again_at_once(kind: FaultKind) -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(kind))
+    assert run.machine.idle
+    assert run.machine.wake_at is None
+    assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
+
+
+@pytest.mark.parametrize("kind", [FaultKind.TIMEOUT, FaultKind.CONNECTION, FaultKind.SERVER_ERROR, FaultKind.OVERLOADED])
+def test_what_may_pass_by_itself_is_asked_again_a_few_times(kind: FaultKind) -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one")
+    for _ in range(2):
+        run.answers(fault(kind)).feed_tick(5.0)
+        assert asked(run)
+    run.answers(fault(kind))
+    assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
+
+
+def test_short_waits_without_end_park_the_run_too() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one")
+    for _ in range(2):
+        run.answers(fault(after_s=1.0)).feed_tick(1.5)
+    run.answers(fault(after_s=1.0))
+    assert run.machine.state.parked == (Wait("verifier", "only: p:m rate_limited: after 1.0 s"),)
+    assert run.machine.wake_at is not None
+    run.feed_tick(1.5).passes()
+    assert run.machine.state.finished is not None
+
+
+def test_a_new_owner_asks_at_once_and_the_step_does_not_run_again() -> None:
+    run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(after_s=3600.0))
+    run.claim()
+    assert asked(run)
+    assert not any(isinstance(command, RunStep) for command in run.open)
+    run.answers(fault(FaultKind.CLOSED, 3000.0)).feed_tick(3100.0).passes()
+    assert run.machine.state.finished is not None
+    assert sum(isinstance(decode_record(stored), OutputProposed) for stored in run.log) == 1
+
+
+def test_a_suspect_that_cannot_be_judged_again_waits_as_well() -> None:
+    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=2), first=None, second=None).commits("one")
+    run.returns("two?").rejects(blame="first").answers(fault(after_s=600.0))
+    assert run.machine.state.parked == (Wait("verifier", "second: p:m rate_limited: after 600.0 s"),)
+    run.feed_tick(700.0).passes()
+    run.commits("two")
+    assert run.machine.state.finished is not None
